@@ -14,9 +14,11 @@ mod resync;
 mod spec;
 mod status;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde_json::Value;
 use tiphys_kube::event_recorder::EventRecorder;
 use tiphys_kube::informer::{Stores, WatchOptions};
@@ -26,6 +28,7 @@ use tiphys_rules::sync::quiet::Filter;
 use tiphys_rules::sync::resync::digest::Scope;
 use tiphys_sync::backend::Backend;
 use tiphys_sync::reconciler::{NamespaceCreation, Reconciler, Rules};
+use tokio::time::Instant;
 
 use self::autonomous::replaced::ReplacedObjects;
 use self::claims::{ClusterDescriber, OwnNames};
@@ -113,6 +116,7 @@ impl Synchronisation {
             copies: copies.clone(),
             resync: resync.clone(),
             late: late.clone(),
+            late_syncs: Arc::default(),
             replaced: replaced.clone(),
             describer: describer.clone(),
             event_recorder,
@@ -222,4 +226,6 @@ struct SyncTopic {
     /// The mean time between two resyncs with a Tiphys principal. With `None`, they happen only at the start of a session.
     resync_interval: Option<Duration>,
     imports: Imports,
+    /// When the refresh was requested for which a late sync waits, by the ID of that sync.
+    late_syncs: Arc<Mutex<BTreeMap<String, Instant>>>,
 }

@@ -9,6 +9,7 @@ pub(crate) mod mapping;
 pub(crate) mod pauses;
 pub(crate) mod renderer;
 pub(crate) mod resource_filters;
+pub(crate) mod status_queue;
 pub(crate) mod used_urls;
 
 pub use self::cluster_references::{ClusterNames, translate};

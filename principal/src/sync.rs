@@ -33,10 +33,8 @@ use self::outbound::Outbound;
 use self::resync::Resync;
 use self::spec::inventory::Inventory;
 use self::spec::inventory::leaves::KeptLeaves;
-use self::status::backlog::Backlog;
-use self::status::outages::Outages;
 use self::status::quiet::QuietStatuses;
-use self::status::shared_branches::SharedBranches;
+use self::status::writer::StatusWriter;
 use crate::component::Component;
 use crate::fleet::sessions::{Agent, SessionHandle};
 use crate::routing::cluster_references::ClusterNames;
@@ -48,12 +46,10 @@ struct Synchronizer {
     ledger: Arc<DeletionLedger>,
     outbound: Arc<Outbound>,
     mirrors: Arc<Mirrors>,
-    backlog: Arc<Backlog>,
     requests: Arc<Requests>,
-    outages: Arc<Outages>,
+    statuses: Arc<StatusWriter>,
     quiet: Arc<QuietStatuses>,
     resync: Resync,
-    shared_branches: SharedBranches,
     /// The UID that identifies this control plane in events about Applications.
     principal_uid: String,
     /// The mean interval between resyncs with a Tiphys agent, or `None` if there are no periodic ones.

@@ -35,7 +35,7 @@ pub(super) struct Options {
     /// project, agent, ApplicationSet, chart or image
     #[arg(value_name = "SEARCH")]
     search: Vec<String>,
-    /// List only Applications that are Degraded, Missing or OutOfSync, or have an error, stale manifests or a broken child
+    /// List only Applications that are Degraded, Missing, OutOfSync or Progressing for ten minutes, or have an error, stale manifests or a broken child
     #[arg(long)]
     problems: bool,
     /// List only the Applications of the ApplicationSet with this name, and those without one that have exactly this name
@@ -181,17 +181,22 @@ fn deployed(row: &ApplicationRow, now: Timestamp) -> Option<String> {
 
 /// Returns the sentences about an Application: why it needs attention, and by which image or revision the search has found it.
 fn messages(row: &ApplicationRow, format: Format) -> Vec<String> {
-    let mut messages = Vec::new();
-    if !row.connected {
-        messages.push("cluster is disconnected".to_owned());
-        if format == Format::Wide {
-            messages.extend(row.error.clone());
+    let mut messages = row.waiting.clone();
+    let others = if !row.connected {
+        // Principals up to b02cfb56 give no reasons.
+        if messages.is_empty() {
+            messages.push("cluster is disconnected".to_owned());
         }
-    } else if let Some(error) = &row.error {
-        messages.push(error.clone());
-        messages.extend(row.reason.clone().filter(|reason| reason != error));
+        [row.error.as_ref().filter(|_| format == Format::Wide), None]
+    } else if row.error.is_some() {
+        [row.error.as_ref(), row.reason.as_ref()]
     } else {
-        messages.extend([&row.dependencies, &row.reason, &row.hold].into_iter().flatten().next().cloned());
+        [row.dependencies.as_ref().or(row.reason.as_ref()), None]
+    };
+    for other in others.into_iter().flatten() {
+        if !messages.iter().any(|message| message.contains(other)) {
+            messages.push(other.clone());
+        }
     }
     if !row.matches.is_empty() {
         let matches: Vec<String> = row.matches.iter().map(|found| short_revision(found)).collect();
@@ -276,6 +281,11 @@ mod tests {
         for (fields, expected) in [
             (json!({"error": "hook failed", "reason": "no image"}), "hook failed; no image"),
             (json!({"reason": "not ready", "hold": "held"}), "not ready"),
+            (json!({"hold": "pinned"}), ""),
+            (
+                json!({"waiting": ["paused", "no project: mend it"], "error": "no project"}),
+                "paused; no project: mend it",
+            ),
             (json!({"reason": "not there", "dependencies": "waits"}), "waits"),
             (
                 json!({"connected": false, "error": "off", "matches": ["nginx:1", OLD]}),

@@ -8,13 +8,14 @@ use kube::api::ListParams;
 use kube::{Api, Client};
 use serde::{Deserialize, Serialize};
 use tiphys_admin::held_deletions;
+use tiphys_core::process::clock;
 use tiphys_kube::client::is_forbidden;
 use tiphys_kube::kinds;
-use tiphys_model::argocd::{self, AGENT_ERROR, Application, ProjectSpec, SETTINGS};
+use tiphys_model::argocd::{self, AGENT_ERROR, Application, DEPENDENCY_WARNING, ProjectSpec, SETTINGS};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::text::joined;
 use tiphys_model::{AgentName, Kind, Object, ResourceKey};
-use tiphys_rules::dependencies;
+use tiphys_rules::hold_reasons::{self, HoldFacts};
 
 use crate::delivery::rollouts::Rollouts;
 use crate::endpoint::{Parts, Refused, Running};
@@ -91,8 +92,11 @@ pub(super) async fn serve(
     let agents = parts.principal.agents.status();
     let mode = agents.iter().find(|status| status.name == question.agent).map(|status| status.mode.as_str());
     let mapping = &parts.principal.applications.mapping;
-    let mut answer =
-        explain(&parts.client, mapping, mode, &question).await.map_err(|error| refusal(&error))?;
+    let hold_reasons =
+        |application: &Object| (parts.principal.applications.hold_reasons)(&question.agent, application);
+    let mut answer = explain_with(&parts.client, mapping, mode, &question, hold_reasons)
+        .await
+        .map_err(|error| refusal(&error))?;
 
     let key = ResourceKey::new(question.kind, &answer.namespace, &answer.name);
     if key.kind == Kind::Application {
@@ -125,6 +129,21 @@ pub async fn explain(
     mode: Option<&str>,
     question: &Question,
 ) -> Result<ExplainResponse, Error> {
+    explain_with(client, mapping, mode, question, stored_hold_reasons).await
+}
+
+/// Returns those reasons for a hold that are known without a principal.
+fn stored_hold_reasons(application: &Object) -> Vec<String> {
+    hold_reasons::of(application, &HoldFacts::default(), || None, clock::now())
+}
+
+async fn explain_with(
+    client: &Client,
+    mapping: &Mapping,
+    mode: Option<&str>,
+    question: &Question,
+    hold_reasons: impl Fn(&Object) -> Vec<String>,
+) -> Result<ExplainResponse, Error> {
     let agent = &question.agent;
     let kind = question.kind;
     let (namespace, name) = namespace_and_name(question, mapping)?;
@@ -152,18 +171,20 @@ pub async fn explain(
     // A refused Application has a condition that says so, unless it is too large for a status. Other refusals are only in
     // Kubernetes Events.
     let has_conditions = kind == Kind::Application && object.status.is_some();
+    let belongs = rules.iter().all(|verdict| verdict.holds);
+    let reasons = if kind == Kind::Application && belongs { hold_reasons(&object) } else { Vec::new() };
     Ok(ExplainResponse {
         agent: agent.to_string(),
         kind,
         namespace: namespace.to_owned(),
         name: name.to_owned(),
-        belongs: rules.iter().all(|verdict| verdict.holds),
+        belongs,
         rules,
         is_there: None,
         keeps_namespace: kind == Kind::Application && mapping.by_destination,
         events_of: (!has_conditions).then(|| object.uid().to_owned()),
         is_refused: refusal_message(&object).is_some(),
-        notes: notes(kind, &object, held_deletion),
+        notes: notes(kind, &object, held_deletion, reasons),
     })
 }
 
@@ -188,6 +209,7 @@ fn notes(
     kind: Kind,
     object: &Object,
     held_deletion: Result<Option<String>, held_deletions::Error>,
+    hold_reasons: Vec<String>,
 ) -> Vec<String> {
     let mut notes = Vec::new();
     match held_deletion {
@@ -198,7 +220,8 @@ fn notes(
     if let Some(message) = refusal_message(object) {
         notes.push(format!("it is refused: {message}"));
     }
-    notes.extend(dependencies::message(object).map(str::to_owned));
+    notes.extend(hold_reasons.into_iter().filter(|reason| refusal_message(object) != Some(reason)));
+    notes.extend(Application::of(object).condition(DEPENDENCY_WARNING).map(|it| it.message().to_owned()));
     if object.source_uid().is_some() {
         let note = "this is a copy from an autonomous agent, whose cluster owns the resource; these rules do not apply";
         notes.push(note.to_owned());
@@ -458,7 +481,10 @@ mod tests {
     fn wait_for_a_dependency_is_a_note() {
         let conditions = json!([{"type": argocd::WAITING_FOR_DEPENDENCY, "message": "waits for db"}]);
         let waiting = object(json!({"metadata": {}, "status": {"conditions": conditions}}));
-        assert_eq!(notes(Kind::Application, &waiting, Ok(None)), ["waits for db"]);
+        assert_eq!(
+            notes(Kind::Application, &waiting, Ok(None), stored_hold_reasons(&waiting)),
+            ["waits for db"]
+        );
     }
 
     #[test]

@@ -301,6 +301,7 @@ impl PauseController {
 
         if agent.outbox.read(|outbox| *outbox.exemptions() != exempt) {
             agent.outbox.fill(|outbox| outbox.exempt(exempt));
+            self.agents.note_change(&agent.name);
         }
         Self::hold_or_release(agent);
 
@@ -309,6 +310,7 @@ impl PauseController {
                 self.changed.send_replace(());
             }
             self.log_change(agent, &pauses);
+            self.agents.note_change(&agent.name);
         }
         if has_changed || (agent.has(Feature::PauseWitness) && !was_heard) {
             Self::tell(agent);

@@ -5,6 +5,7 @@
 pub(crate) mod authenticator;
 pub mod blocklist;
 pub(crate) mod event_recorder;
+mod link_times;
 mod moves;
 pub(crate) mod other_principals;
 pub(crate) mod pending_requests;
@@ -21,6 +22,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
+use tiphys_core::process::clock;
 use tiphys_core::security::blocklist::{Blocklist, RevokedCertificate};
 use tiphys_core::security::pki::Certificate;
 use tiphys_kube::event_recorder::EventRecorder;
@@ -33,6 +35,7 @@ use tiphys_sync::session::pump::SharedOutbox;
 use tiphys_sync::session::spans::{EventSpans, Traces};
 use tokio::sync::{Notify, watch};
 
+use self::link_times::LinkTimes;
 use crate::fleet::sessions::event_recorder::AgentEventRecorder;
 use crate::fleet::sessions::moves::Moves;
 use crate::fleet::sessions::other_principals::OtherPrincipals;
@@ -63,6 +66,7 @@ pub(crate) struct Agent {
     /// Notified when a tunnel opens.
     tunnel_opened: Notify,
     lag: Mutex<Lag>,
+    link_times: Mutex<LinkTimes>,
     /// The properties that the agent last reported of its cluster, such as the version of Kubernetes.
     facts: Mutex<ClusterFacts>,
     /// The role and capabilities that the agent declared in its last session with this principal.
@@ -94,6 +98,29 @@ impl Agent {
         let mut known = self.lag.lock();
         known.last = Some((lag, tokio::time::Instant::now()));
         known.slowest = known.slowest.max(lag);
+    }
+
+    /// Notes the time from queuing any message to its acknowledgement.
+    pub(crate) fn note_round_trip(&self, time: Duration) {
+        self.link_times.lock().note_round_trip(time);
+    }
+
+    /// Returns true if the round trip to the agent is long enough for users to notice.
+    pub(crate) fn is_far(&self) -> bool {
+        self.link_times.lock().is_far()
+    }
+
+    /// Notes the time at which the agent, by its own clock, has sent the event that is being handled.
+    pub(crate) fn note_clock(&self, sent_at: Timestamp) {
+        self.link_times.lock().note_clock(sent_at.duration_since(clock::now()), tokio::time::Instant::now());
+    }
+
+    /// Returns by how many seconds the clock of a connected agent is ahead, or `None` if it is right.
+    pub(crate) fn clock_offset(&self) -> Option<i64> {
+        match self.remote_session() {
+            Some(remote) => remote.details.clock_offset_seconds,
+            None => self.connected_since().and_then(|_| self.link_times.lock().clock_offset()),
+        }
     }
 
     /// Returns the longest lag since the last call, or zero if the agent has acknowledged no change since then.
@@ -394,6 +421,7 @@ impl Agents {
             features: Mutex::default(),
             tunnel_opened: Notify::new(),
             lag: Mutex::default(),
+            link_times: Mutex::default(),
             facts: Mutex::default(),
             profile: Mutex::default(),
             session: Mutex::default(),

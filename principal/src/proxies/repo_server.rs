@@ -257,7 +257,7 @@ impl RepoServer {
     /// Finds the control plane's Application that the Argo CD on the agent's cluster calls `name`. Fails unless it belongs
     /// to this agent, and the principal renders manifests for that agent.
     fn original(&self, agent: &AgentName, name: &str) -> Result<Arc<Object>, Error> {
-        let AgentApplications { mapping, store, is_mirror } = &*self.originals.applications;
+        let AgentApplications { mapping, store, is_mirror, .. } = &*self.originals.applications;
         if !mapping.renders_for(agent) {
             return Err(Error::Disabled(agent.clone()));
         }

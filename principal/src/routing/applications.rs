@@ -12,7 +12,11 @@ pub(crate) struct AgentApplications {
     pub(crate) store: Store,
     /// Returns true if an Application is a copy from an autonomous agent.
     pub(crate) is_mirror: Box<dyn Fn(&Object) -> bool + Send + Sync>,
+    /// Returns why the changes of an Application do not arrive on this agent's cluster.
+    pub(crate) hold_reasons: Box<HoldReasons>,
 }
+
+type HoldReasons = dyn Fn(&AgentName, &Object) -> Vec<String> + Send + Sync;
 
 impl AgentApplications {
     /// Returns the Application with this key, and whether it is a copy from an autonomous agent.

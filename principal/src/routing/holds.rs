@@ -7,11 +7,13 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 
 use futures::future::BoxFuture;
+use tiphys_model::argocd::overlay::Failure;
 use tiphys_model::argocd::{Application, annotation};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_rules::pinning::{self, Revisions, Spec};
 use tiphys_rules::rollouts::record::{At, Entry};
+use tiphys_rules::rollouts::waits::RolloutWait;
 use tiphys_rules::sync::rollout_mark::RolloutMark;
 use tokio_util::sync::CancellationToken;
 
@@ -31,7 +33,10 @@ pub(crate) trait Holds: Debug + Send + Sync {
 
     /// Returns the message with which the sync that is requested on an Application must fail, because it asks for something
     /// else than the pinned spec. Returns `None` if the sync may be sent.
-    fn sync_refusal(&self, agent: &AgentName, original: &Object) -> Option<String>;
+    fn sync_refusal(&self, agent: &AgentName, original: &Object) -> Option<Failure>;
+
+    /// Returns why a rollout keeps a commit or an edit of an Application from this agent, if one does.
+    fn wait(&self, agent: &AgentName, original: &Object) -> Option<RolloutWait>;
 
     /// Notes that an Application was not sent to the agent because its hold is [`Hold::Awaited`]. When that wait ends,
     /// the components' `on_hold` is called.

@@ -5,6 +5,7 @@ use std::fmt::Debug;
 
 use jiff::Timestamp;
 use tiphys_model::{AgentName, Object};
+use tiphys_rules::pause::Record;
 
 use crate::fleet::sessions::Agent;
 use crate::fleet::sessions::remote_sessions::SessionReport;
@@ -28,10 +29,13 @@ pub(crate) trait PauseStatus: Send + Sync {
     fn session_reports(&self) -> BTreeMap<AgentName, SessionReport>;
 }
 
-/// The deny sync windows that stop Argo CD on a paused cluster, as the synchronisation of AppProjects sees them.
+/// The pauses of an agent, and the deny sync windows that stop its Argo CD, as the synchronisation sees them.
 ///
 /// This is no part of [`PauseStatus`], because the synchronisation is created first: the pauses need it to send AppProjects.
 pub(crate) trait PauseWindows: Debug + Send + Sync {
+    /// Returns the pauses that are in force for the agent, including its own.
+    fn in_force(&self, agent: &Agent) -> Vec<Record>;
+
     /// Adds the windows of the agent's pauses to an AppProject that is about to be sent, unless the agent adds them itself.
     fn add_to(&self, agent: &Agent, project: &mut Object);
 

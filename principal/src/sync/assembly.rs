@@ -19,14 +19,14 @@ use super::sources::{ClusterWatch, ResourceWatch, SettingsWatch};
 use super::spec::agent_namespaces::AgentNamespaces;
 use super::spec::foreign_writes::ForeignWrites;
 use super::spec::inventory::Inventory;
-use super::status::backlog::Backlog;
 use super::status::destinations::Destinations;
 use super::status::duplicate_controller::DuplicateController;
+use super::status::facts::FactSources;
 use super::status::outages::Outages;
 use super::status::quiet::QuietStatuses;
-use super::status::rollout_notices::RolloutNotices;
 use super::status::shared_branches::SharedBranches;
 use super::status::unwritten::UnwrittenStatuses;
+use super::status::writer::StatusWriter;
 use crate::component::Component;
 use crate::fleet::registry::AgentRegistry;
 use crate::metrics::Metrics;
@@ -62,20 +62,28 @@ impl Synchronization {
             settings.unchanged_status_interval,
         ));
         let mirrors = Arc::new(Mirrors::new(outbound.clone(), foreign_writes.clone()));
-        let backlog = Arc::new(Backlog::new(inventory.clone(), unwritten.clone(), metrics.clone()));
         let requests = Arc::new(Requests::new(outbound.clone()));
         let outages = Arc::new(Outages::new(inventory.clone(), registry.clone(), settings));
+        let duplicates = Arc::new(DuplicateController::new(client.clone(), inventory.clone()));
+        let sources = FactSources {
+            inventory: inventory.clone(),
+            ledger: ledger.clone(),
+            outages: outages.clone(),
+            destinations: destinations.clone(),
+            duplicates: duplicates.clone(),
+            shared_branches: SharedBranches::new(inventory.clone(), registry.clone()),
+        };
+        let statuses =
+            Arc::new(StatusWriter::new(sources, outbound.clone(), requests.clone(), unwritten.clone()));
         let synchronizer = Synchronizer {
             inventory: inventory.clone(),
             ledger: ledger.clone(),
             outbound: outbound.clone(),
             mirrors: mirrors.clone(),
-            backlog: backlog.clone(),
             requests: requests.clone(),
-            outages: outages.clone(),
+            statuses: statuses.clone(),
             quiet: quiet.clone(),
             resync: Resync::new(outbound.clone(), unwritten),
-            shared_branches: SharedBranches::new(inventory.clone(), registry.clone()),
             principal_uid: principal_uid.clone(),
             resync_interval: settings.resync_interval,
         };
@@ -92,13 +100,12 @@ impl Synchronization {
             destinations,
             outbound.clone(),
             mirrors,
-            backlog,
-            Arc::new(DuplicateController::new(client.clone(), inventory.clone())),
+            duplicates,
             quiet,
             foreign_writes,
             requests,
             outages,
-            Arc::new(RolloutNotices::new(inventory.clone())),
+            statuses,
             Arc::new(ProjectFinalizer::new(client.clone(), inventory.clone())),
             Arc::new(AgentNamespaces::new(
                 client.clone(),

@@ -20,6 +20,7 @@ use crate::component::{Component, ResourceChange};
 use crate::fleet::sessions::Agent;
 use crate::metrics::{Metrics, Verb};
 use crate::routing::mapping::scoped_repository;
+use crate::routing::status_queue::Urgency;
 use crate::routing::used_urls;
 use crate::sync::deletion::ledger::DeletionLedger;
 use crate::sync::operations::ids::OperationIds;
@@ -326,6 +327,10 @@ impl Outbound {
             return;
         }
         put(agent, kind, original, send_as);
+        // After a restart, only the resync finds the edits that a pause holds.
+        if kind == Kind::Application && agent.outbox.read(|outbox| outbox.holds(&kind.target())) {
+            self.inventory.status_queue().push(original.key(kind), Urgency::Paced);
+        }
     }
 }
 

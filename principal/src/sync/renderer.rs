@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use serde_json::json;
 use tiphys_core::process::clock;
-use tiphys_model::argocd::{Application, annotation, field};
+use tiphys_model::argocd::overlay::{is_superseded_message, split};
+use tiphys_model::argocd::{annotation, field};
 use tiphys_model::event::{Payload, newest_change};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Event, EventId, EventKind, Kind, Mode, Object, ResourceKey};
@@ -17,7 +18,6 @@ use tiphys_sync::session::pump::{Outgoing, resource_ids};
 use tiphys_sync::session::topic::Renderer;
 
 use super::deletion::catalog_keys;
-use super::status::apply::is_mark;
 use super::{SyncState, SyncTopic};
 use crate::routing::holds::Hold;
 
@@ -69,6 +69,7 @@ impl Renderer for SyncTopic {
     /// Tells the resync, the requests and the deletions of an acknowledgement. `refused` is the agent's reason if it has
     /// not applied the event.
     fn on_acked(&self, acked: &Acked<Outgoing>, lag: Duration, refused: Option<&str>) {
+        self.agent.note_round_trip(lag);
         let item = &acked.item;
         if let Outgoing::Message(event) = item.value()
             && event.kind == EventKind::RequestResourceResync
@@ -128,18 +129,18 @@ impl SyncTopic {
                 if self.agent.mode == Mode::Managed
                     && let Some(why) = self.sync.inventory.holds().sync_refusal(&self.agent.name, &present)
                 {
-                    self.sync.outages.fail_sync(&present, &why);
+                    self.sync.statuses.fail_sync(&present, why);
                 }
-                let is_obsolete = !self.sync.outages.admit_sync(&present);
+                let is_obsolete = !self.sync.statuses.admits_sync(&present);
                 if is_obsolete {
-                    // The cluster's next status takes the request off the Application.
+                    // Unless the principal answers or withholds the request, the cluster's next status takes it off the Application.
                     self.sync.requests.crossed(&self.agent, key);
                 }
                 is_obsolete
             }
-            // Such an agent would terminate whichever operation runs after the outage.
+            // Such an agent would terminate whichever operation runs after the outage, or in the place of a queued one.
             Item::Terminate(_) if !self.agent.has(Feature::OperationNames) => {
-                present().is_some_and(|present| Application::of(&present).conditions().any(is_mark))
+                present().is_some_and(|present| split(&present).1.covers_report())
             }
             Item::Terminate(_)
             | Item::Withdraw(_)
@@ -166,6 +167,14 @@ impl SyncTopic {
             }
         }
 
+        // An edit can have replaced the message with a refresh during a pause. That has to arrive before the sync windows open.
+        if matches!(item, Item::State { .. })
+            && let Some(owed) = split(original).1.owed_refresh
+            && self.agent.mode == Mode::Managed
+            && payload.annotation(annotation::REFRESH).is_none()
+        {
+            payload.annotate(annotation::REFRESH, owed.kind.as_str());
+        }
         let operation_id = match (item, operations::requested(original)) {
             (Item::Operation(_), Requested::WithId(request)) => Some(request),
             (Item::Withdraw(_), _) => operations::withdrawn_name(original),
@@ -243,7 +252,7 @@ impl SyncTopic {
         metrics.record_lag(&self.agent.name, lag);
         self.agent.set_lag(lag);
         let (Some(reason), Outgoing::Object(object)) = (refused, item.value()) else { return };
-        if matches!(item, Item::Operation(_)) && waiting::is_superseded_message(reason) {
+        if matches!(item, Item::Operation(_)) && is_superseded_message(reason) {
             // This is no fault of the cluster, so it must not raise the alert about refusals.
             self.sync.inventory.agents().event_recorder.sync_not_delivered(object, reason);
         } else {

@@ -74,6 +74,9 @@ pub struct ApplicationRow {
     /// The message that names the rollout which holds the Application, if one does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hold: Option<String>,
+    /// Each reason why the Application's changes do not arrive on its cluster, with what ends it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waiting: Vec<String>,
 }
 
 impl ApplicationRow {

@@ -6,6 +6,7 @@ use tiphys_kube::{compare_and_swap, kinds};
 use tiphys_model::argocd::{Application, Operation, ProjectSpec, field, project_of};
 use tiphys_model::{Kind, Object};
 use tiphys_rules::pause::{Depth, Record, forbids_manual_syncs};
+use tiphys_rules::sync::operations::waiting;
 
 use crate::earlier_releases;
 
@@ -39,7 +40,7 @@ pub async fn check(client: &Client, namespace: &str, pass: &Record, pauses: &[Re
     if pauses.iter().all(|pause| pause.depth == Depth::Agents) {
         return Ok(());
     }
-    if Application::of(&application).operation().is_some_and(Operation::is_automated) {
+    if open_operation(&application).is_some_and(Operation::is_automated) {
         return Err(Error::Halted(pass.application.clone()));
     }
     let name = project_of(&application);
@@ -51,6 +52,13 @@ pub async fn check(client: &Client, namespace: &str, pass: &Record, pauses: &[Re
         Err(error) if earlier_releases::may_not_read_projects(&error) => Ok(()),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Returns an Application's operation, unless that is a progressive sync which the principal withholds. An edit during the pause
+/// can cause such a one, and it must not be in the way of the hotfix.
+fn open_operation(application: &Object) -> Option<Operation<'_>> {
+    let is_withheld = waiting::is_provoked(application) && waiting::unstarted(application).is_some();
+    Application::of(application).operation().filter(|_| !is_withheld)
 }
 
 /// Reads the Application `NAMESPACE/NAME`. Returns `None` if it does not exist.
@@ -72,7 +80,7 @@ pub async fn sync(client: &Client, pass: &Record) -> Result<bool, kube::Error> {
     // This updates the Application, because the principal has no permission to patch it.
     compare_and_swap::update(&applications, name, |application: Option<Object>| {
         is_requested = false;
-        let mut application = application.filter(|found| !Application::of(found).has_operation())?;
+        let mut application = application.filter(|found| open_operation(found).is_none())?;
         application.data[field::OPERATION] = operation(&application, pass);
         is_requested = true;
         Some(application)

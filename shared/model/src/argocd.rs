@@ -7,6 +7,7 @@
 mod application;
 mod deployed;
 mod operation;
+pub mod overlay;
 mod overview;
 mod project;
 mod reason;
@@ -22,7 +23,9 @@ use serde_json::Value;
 
 pub use self::application::{Application, project_of};
 pub use self::deployed::{Deployed, FailedSync, PastSync};
-pub use self::operation::{Operation, OperationState, RetryBackoff, SyncOperation, SyncResult};
+pub use self::operation::{
+    Operation, OperationState, RetryBackoff, SyncOperation, SyncResult, unstarted_state,
+};
 pub use self::overview::Overview;
 pub use self::project::{GitPolicy, ProjectSpec, SourceIntegrity, SyncWindow};
 pub use self::reason::reason_in_tree;
@@ -79,6 +82,10 @@ pub mod annotation {
     pub const REFRESH: &str = "argocd.argoproj.io/refresh";
     /// Argo CD 3.6 writes this beside [`REFRESH`], to tell one request from the next, and removes both together.
     pub const REFRESH_TIMESTAMP: &str = "argocd.argoproj.io/refresh-timestamp";
+    /// Asks Argo CD's source hydrator to look for a new commit.
+    pub const HYDRATE: &str = "argocd.argoproj.io/hydrate";
+    /// Is to [`HYDRATE`] what [`REFRESH_TIMESTAMP`] is to a refresh.
+    pub const HYDRATE_TIMESTAMP: &str = "argocd.argoproj.io/hydrate-timestamp";
     /// The time at which a user approved the deletion of resources with `Delete=confirm`. Argo CD ignores a time before
     /// the deletion began.
     pub const DELETION_APPROVED: &str = "argocd.argoproj.io/deletion-approved";
@@ -183,10 +190,9 @@ pub const AGENT_ERROR: &str = "AgentError";
 pub const CLUSTER_UNREACHABLE: &str = "ClusterUnreachableError";
 /// The type of the condition on an Application whose cluster is reachable, but whose application controller does not work.
 pub const CONTROLLER_STALLED: &str = "ControllerStalledError";
-/// In the message of these two conditions, this text separates the cause of the outage from the state before it.
-pub const LAST_KNOWN_STATE: &str = "; last known state: ";
-/// This text follows that state if it had revisions. They end the message, separated by a comma and a space.
-pub const AT_REVISION: &str = " at revision ";
+/// The type of the condition with which Argo CD reports an invalid destination, or a spec that its AppProject forbids.
+pub const INVALID_SPEC: &str = "InvalidSpecError";
+
 /// The type of the condition on an agent's Application that the control plane's own application controller has handled, too.
 pub const DUPLICATE_CONTROLLER: &str = "DuplicateControllerError";
 /// The type of the condition on an Application at the control plane that names the rollout which pins it.

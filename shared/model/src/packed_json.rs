@@ -4,6 +4,7 @@
 //! Most statuses are only compared and passed on.
 
 use std::any::Any;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
@@ -49,6 +50,8 @@ struct Content {
     parts: OnceLock<Box<ParsedPart>>,
     /// The result of [`PackedJson::summary`].
     summary: OnceLock<Box<dyn Any + Send + Sync>>,
+    /// The result of [`PackedJson::flag`].
+    flag: OnceLock<bool>,
 }
 
 /// A part of the value that has been parsed. The parts form a linked list that only grows, so that they can be borrowed
@@ -87,7 +90,12 @@ impl PackedJson {
     fn of_text(text: &str) -> Self {
         // The bytes are copied into an allocation of the right size, because the compressor's buffer is larger than the text.
         let bytes = lz4_flex::compress_prepend_size(text.as_bytes()).as_slice().into();
-        Self(Arc::new(Content { bytes, parts: OnceLock::new(), summary: OnceLock::new() }))
+        Self(Arc::new(Content {
+            bytes,
+            parts: OnceLock::new(),
+            summary: OnceLock::new(),
+            flag: OnceLock::new(),
+        }))
     }
 
     /// Decompresses the value, and returns its text as Go's encoder writes it.
@@ -108,16 +116,51 @@ impl PackedJson {
         serde_json::from_str(&self.text()).unwrap_or_default()
     }
 
+    /// Changes some top-level fields of a value without parsing the others. Returns `None` if no field is left.
+    ///
+    /// `edit` gets an object with the fields in `names`. It may also set other fields, and removes one by setting it to `null`.
+    pub fn edit_fields(value: Option<&Self>, names: &[&str], edit: impl FnOnce(&mut Value)) -> Option<Self> {
+        let text = value.map(Self::text).unwrap_or_default();
+        let present: BTreeMap<String, &RawValue> = serde_json::from_str(&text).unwrap_or_default();
+        let parse =
+            |name: &&str| Some(((*name).to_owned(), serde_json::from_str(present.get(*name)?.get()).ok()?));
+        let before = Value::Object(names.iter().filter_map(parse).collect());
+        let mut edited = before.clone();
+        edit(&mut edited);
+        if edited == before {
+            return value.cloned();
+        }
+
+        let mut fields: BTreeMap<&str, Cow<'_, str>> =
+            present.iter().map(|(name, text)| (name.as_str(), Cow::Borrowed(text.get()))).collect();
+        for (name, part) in edited.as_object().into_iter().flatten() {
+            if part.is_null() {
+                fields.remove(name.as_str());
+            } else {
+                fields.insert(name, Cow::Owned(go_json::to_string(part)));
+            }
+        }
+        let entry =
+            |(name, text): (&str, Cow<'_, str>)| format!("{}:{text}", go_json::to_string(&name.into()));
+        let entries: Vec<String> = fields.into_iter().map(entry).collect();
+        (!entries.is_empty()).then(|| Self::of_text(&format!("{{{}}}", entries.join(","))))
+    }
+
     /// Returns true if the value has a part at `path` that is not `null`.
     pub fn has(&self, path: &[&str]) -> bool {
         part(&self.text(), path).is_some()
     }
 
-    /// Returns the result of `read` for the value's text. It is computed once, and kept as long as this value exists. A value has
+    /// Returns the result of `read` for this value. It is computed once, and kept as long as this value exists. A value has
     /// only one summary, so this returns `None` if it has one of another type.
-    pub(super) fn summary<T: Any + Send + Sync>(&self, read: impl FnOnce(&str) -> T) -> Option<&T> {
-        let summary = self.0.summary.get_or_init(|| Box::new(read(&self.text())));
+    pub(super) fn summary<T: Any + Send + Sync>(&self, read: impl FnOnce(&Self) -> T) -> Option<&T> {
+        let summary = self.0.summary.get_or_init(|| Box::new(read(self)));
         summary.downcast_ref()
+    }
+
+    /// Returns the result of `test` for the value's text. It is computed once, so all callers must pass the same test.
+    pub(super) fn flag(&self, test: impl FnOnce(&str) -> bool) -> bool {
+        *self.0.flag.get_or_init(|| test(&self.text()))
     }
 
     /// Like [`Self::parse`], but keeps the parsed part in memory as long as this value exists. Use it only for small parts.

@@ -10,6 +10,8 @@
 
 pub mod dependencies;
 mod earlier_releases;
+pub mod hold_reasons;
+pub mod late_syncs;
 pub mod pause;
 pub mod pinning;
 pub mod readiness;

@@ -2,6 +2,7 @@
 
 use jiff::{SignedDuration, Timestamp};
 use tiphys_model::Object;
+use tiphys_model::argocd::overlay::{LocalSync, split};
 use tiphys_model::argocd::{
     self, Application, HealthStatus, OperationPhase, OperationState, ResourceStatus, SyncStatus, annotation,
 };
@@ -18,8 +19,6 @@ pub(crate) const AMBIGUOUS_FOR: SignedDuration = SignedDuration::from_secs(5);
 const DEFAULT_RETRIES: u64 = 5;
 /// The number of characters to which `line` cuts a text from a cluster or a user.
 const MAX_MESSAGE: usize = 300;
-/// The message of a sync that the control plane has refused because of a pin begins with this text.
-pub(crate) const REFUSED: &str = "this sync was not started, because rollout";
 
 /// The parts of an Application's status that its readiness depends on.
 #[derive(Clone, Debug, Default)]
@@ -30,17 +29,19 @@ pub struct Status {
     /// The exact revision of each source in that comparison.
     revisions: Vec<String>,
     health: Option<HealthStatus>,
-    last_operation: Option<Operation>,
+    last_operation: LastOperation,
     /// True if an operation is requested or running.
     has_open_operation: bool,
     /// When Argo CD has last compared the Application with the newest revisions.
     reconciled: Option<Timestamp>,
-    /// True if the Application has the refresh annotation, so that Argo CD is about to replace this status.
+    /// True if the Application has a requested refresh, so that Argo CD is about to replace this status.
     pub(crate) is_refreshing: bool,
     /// True if the Application deploys other Applications.
     pub(crate) has_children: bool,
-    /// The message of the Application's first condition that is an error.
+    /// The message of the Application's first condition that is an error, or the cause of its cluster's outage.
     error: Option<String>,
+    /// Why the cluster has not compared the last edit, as the control plane shows it.
+    hold: Option<String>,
 }
 
 #[derive(Clone, Debug)]
@@ -59,6 +60,24 @@ enum Comparison {
     OutOfSync,
     #[default]
     Unknown,
+}
+
+#[derive(Clone, Debug, Default)]
+enum LastOperation {
+    #[default]
+    None,
+    Reported(Operation),
+    /// The control plane shows a sync that has failed there in the place of the cluster's last one, which may have failed, too.
+    Covered,
+}
+
+impl LastOperation {
+    fn as_ref(&self) -> Option<&Operation> {
+        match self {
+            Self::Reported(operation) => Some(operation),
+            Self::None | Self::Covered => None,
+        }
+    }
 }
 
 /// The running operation of an Application, or else its last one.
@@ -155,22 +174,42 @@ pub fn is_about_other_spec(application: &Object, spec: &Spec) -> bool {
     !spec.is_hydrated() && compared.is_some_and(|compared| !compared.matches(spec))
 }
 
+/// Returns true if Argo CD's last comparison of an original was made for an earlier spec. If a rollout or a dependency
+/// `may_pin` the Application, a commit in the place of a branch is no difference.
+pub fn has_uncompared_edit(original: &Object, status: &argocd::Status<'_>, may_pin: bool) -> bool {
+    let Some(compared) = ComparedSpec::of(status) else { return false };
+    let own = Spec::of(Application::of(original).spec().json());
+    let pinned = own.with_targets(compared.sources.targets.clone());
+    let is_pin = may_pin && own.is_pinned_as(&pinned) && compared.matches(&pinned);
+    !own.is_hydrated() && !compared.matches(&own) && !is_pin
+}
+
 impl Status {
-    /// Extracts the parts of an Application's status that rollouts need. Texts from the cluster are cleaned and shortened.
+    /// Extracts the parts of the cluster's report that rollouts need. Its texts are cleaned and shortened. During an outage, the
+    /// last known sync status is no evidence.
     pub fn of(application: &Object) -> Self {
-        let status = Application::of(application).status();
+        let (reported, overlay) = split(application);
+        let status = reported.status();
         let first_error = status.conditions().find(|condition| condition.is_error());
+        let outage = overlay.outage().map(|outage| line(&outage.cause));
+        let last_operation = match (status.operation_state(), &overlay.sync) {
+            (Some(state), _) => LastOperation::Reported(Operation::of(state)),
+            (None, Some(LocalSync::Failed(failed))) if !failed.is_only_result => LastOperation::Covered,
+            (None, Some(_) | None) => LastOperation::None,
+        };
         Self {
             compared: ComparedSpec::of(&status),
-            sync: Comparison::of(&status),
-            revisions: cleaned(status.sync().revisions()),
+            sync: if outage.is_some() { Comparison::Unknown } else { Comparison::of(&status) },
+            revisions: if outage.is_some() { Vec::new() } else { cleaned(status.sync().revisions()) },
             health: status.health().status().map(|health| HealthStatus::from(line(health.as_str()))),
-            last_operation: status.operation_state().map(Operation::of),
+            last_operation,
+            hold: overlay.hold.as_ref().map(|hold| line(hold.reason())),
             has_open_operation: Application::of(application).has_operation(),
             reconciled: status.reconciled_at(),
-            is_refreshing: application.annotation(annotation::REFRESH).is_some(),
+            is_refreshing: application.annotation(annotation::REFRESH).is_some()
+                || overlay.owed_refresh.is_some(),
             has_children: status.resources().any(ResourceStatus::is_application),
-            error: first_error.map(|condition| line(cause(condition.message()))),
+            error: first_error.map(|condition| line(cause(condition.message()))).or(outage),
         }
     }
 
@@ -214,7 +253,8 @@ impl Status {
     pub fn assess(&self, spec: &Spec, overruled: Option<&str>) -> Assessment {
         let pending = |reason: &str| Assessment::new(Readiness::Pending, reason);
         if !self.is_about(spec) {
-            return pending(self.error.as_deref().unwrap_or("Argo CD has not seen the change yet"));
+            let reason = self.error.as_deref().or(self.hold.as_deref());
+            return pending(reason.unwrap_or("Argo CD has not seen the change yet"));
         }
         if self.has_open_operation {
             return self.assess_running_sync(spec);
@@ -224,8 +264,7 @@ impl Status {
             return Assessment::new(Readiness::Unrendered, reason);
         }
 
-        // The control plane shows this in the place of the cluster's last sync, which may have failed.
-        if self.last_operation.as_ref().is_some_and(|operation| operation.message.starts_with(REFUSED)) {
+        if matches!(self.last_operation, LastOperation::Covered) {
             return pending("a refused sync hides the result of its last one for a moment");
         }
 
@@ -382,7 +421,8 @@ pub(crate) fn deployed(application: &Object, spec: &Spec) -> Option<Spec> {
         let spec = spec.with_sources(sources)?;
         spec.pinned(&spec.resolve(&cleaned(reported))?)
     };
-    let status = Application::of(application).status();
+    let (reported, _) = split(application);
+    let status = reported.status();
     let comparison = status.sync();
     if comparison.status() == Some(SyncStatus::Synced)
         && let Some(compared_to) = comparison.compared_to()

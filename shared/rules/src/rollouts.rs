@@ -16,6 +16,7 @@ pub mod policy;
 pub mod record;
 pub mod report;
 pub mod user_syncs;
+pub mod waits;
 
 use tiphys_model::resource::ApiNames;
 

@@ -66,6 +66,15 @@ pub enum Cause {
     Missing(Instant),
 }
 
+/// How the informer's store learns of a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recording {
+    /// The write is recorded at once, so the watch need not report it.
+    InStore,
+    /// The watch reports the write as a change, like that of a user.
+    ByWatch,
+}
+
 /// The settings in which the reconcilers of the principal and of the agents differ.
 #[derive(Clone, Debug)]
 pub struct Rules {
@@ -448,6 +457,27 @@ impl Reconciler {
         decide: impl Fn(Option<&Object>) -> Decision + Sync,
     ) -> Result<WriteResult, Error> {
         self.with_lock(key, self.write(key, &decide)).await
+    }
+
+    /// Like [`Self::apply`] or [`Self::apply_unrecorded`], but also returns the second result of `decide`. After each conflict,
+    /// `decide` is called again, so this is the result of its last call.
+    pub async fn apply_returning<T: Default + Send>(
+        &self,
+        key: &ResourceKey,
+        recording: Recording,
+        decide: impl Fn(Option<&Object>) -> (Decision, T) + Sync,
+    ) -> Result<(WriteResult, T), Error> {
+        let last = Mutex::new(T::default());
+        let attempt = |existing: Option<&Object>| {
+            let (decision, result) = decide(existing);
+            *last.lock() = result;
+            decision
+        };
+        let written = match recording {
+            Recording::InStore => self.apply(key, attempt).await?,
+            Recording::ByWatch => self.apply_unrecorded(key, attempt).await?,
+        };
+        Ok((written, last.into_inner()))
     }
 
     /// Returns true if a copy of the original with this UID exists. Asks the API server, because the store may be outdated.

@@ -63,6 +63,8 @@ struct Listed {
     reason: Option<String>,
     dependencies: Option<String>,
     hold: Option<String>,
+    #[serde(default)]
+    waiting: Vec<String>,
 }
 
 pub(super) async fn list_applications(fleet: &Fleet, recorders: &Recorders) -> anyhow::Result<()> {
@@ -87,7 +89,7 @@ pub(super) async fn list_applications(fleet: &Fleet, recorders: &Recorders) -> a
         let (recorder, target) = find_application(recorders, &listed.name)?;
         let outage = (!listed.connected).then(|| "disconnected".to_owned());
         let messages = [outage, listed.error, listed.reason, listed.dependencies, listed.hold];
-        let mut messages = Vec::from_iter(messages.into_iter().flatten());
+        let mut messages = Vec::from_iter(messages.into_iter().flatten().chain(listed.waiting));
         messages.dedup();
         let message = messages.join("; ");
         let commit = recorder.commit_of(&listed.revision);

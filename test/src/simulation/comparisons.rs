@@ -9,8 +9,15 @@ use tiphys_model::Object;
 /// `argocd app wait` would not return if only the cluster had a later one.
 pub(crate) fn promised_status(application: &Object) -> Option<Value> {
     let mut status = application.parse_status(&[])?;
+    // A sync that has failed at the control plane stays there if the cluster has no result to show in its place.
+    let message = status["operationState"]["message"].as_str().unwrap_or_default();
+    if message.ends_with("(the cluster has no other result)") {
+        status.as_object_mut()?.remove("operationState");
+    }
     // All times are in UTC and have whole seconds, so their texts have their order. An absent time comes first.
-    if status["reconciledAt"].as_str() > status["operationState"]["finishedAt"].as_str() {
+    if status["operationState"].is_null()
+        || status["reconciledAt"].as_str() > status["operationState"]["finishedAt"].as_str()
+    {
         status["reconciledAt"] = json!("after the last operation");
     }
     Some(status)

@@ -13,7 +13,7 @@ use tiphys_sync::session::topic::Outcome;
 use tokio::time::{Instant, sleep};
 
 /// The time between two checks of whether the informer has caught up.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The resource version from which on a resource contains a user's request.
 #[derive(Debug, Default)]

@@ -9,18 +9,24 @@ use tiphys_core::process::retry::retry_as_asked;
 use tiphys_model::argocd::{Application, Operation, ResourceStatus, annotation, is_application, project_of};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Kind, Mode, Object, ResourceKey};
+use tiphys_rules::late_syncs;
 use tiphys_rules::sync::closed_project::is_closed;
 use tiphys_rules::sync::mirror::{Desired, Refusal};
-use tiphys_rules::sync::operations::waiting;
 use tiphys_rules::sync::ownership::Decision;
 use tiphys_rules::sync::{annotations, operations, rollout_mark};
 use tiphys_sync::backend::Error;
-use tiphys_sync::reconciler::WRITE_TIMEOUT;
+use tiphys_sync::reconciler::{Recording, WRITE_TIMEOUT};
 use tiphys_sync::session::topic::Outcome;
+use tokio::time::{Instant, sleep};
 
 use crate::sync::SyncTopic;
 use crate::sync::inbound::failed;
-use crate::sync::inbound::watermark::Watermark;
+use crate::sync::inbound::watermark::{POLL_INTERVAL, Watermark};
+
+/// How long one request for a late sync waits for its refresh. A withdrawal of the sync would wait behind it.
+const REFRESH_WAIT: Duration = Duration::from_secs(3);
+/// For this long, that refresh also counts for the repetitions of the request, which are up to two minutes apart.
+const REFRESH_LIFETIME: Duration = Duration::from_mins(3);
 
 /// The reason for which the agent cannot apply a user's request, such as a sync, to an Application. After a temporary one, the
 /// principal repeats the event; after a permanent one, the agent normally refuses it.
@@ -61,31 +67,66 @@ impl SyncTopic {
             }
             return outcome;
         };
-        // The reconciler decides again after each conflict, so this keeps the reason of its last attempt.
-        let superseded = parking_lot::Mutex::new(None);
-        let start = |existing: &Object| -> Result<Decision, Blocker> {
-            let decision =
-                self.decide_start(&key, existing, object, operation.json(), request, principal_uid)?;
-            *superseded.lock() = reason_if_superseded(&decision);
-            Ok(decision)
-        };
-        let outcome = self.edit_application(&key, object, start).await;
-        // The principal repeats a request if it missed the result.
-        if outcome == Outcome::Done
-            && let Some(request) = request
+        if let Some((id, age)) = request.zip(age_of_sync(object))
+            && let Err(outcome) = self.refresh_for_late_sync(&key, object, operation, id, age).await
         {
+            return outcome;
+        }
+        let start = |existing: &Object| {
+            self.decide_start(&key, existing, object, operation.json(), request, principal_uid)
+        };
+        let superseded = match self.edit_application_returning(&key, object, start).await {
+            Ok(superseded) => superseded,
+            Err(outcome) => return outcome,
+        };
+        // The principal repeats a request if it missed the result.
+        if let Some(request) = request {
             self.report_finished_operation(&key, request);
         }
         // An automated sync can replace the failure before any status has carried it to the control plane.
-        match superseded.into_inner() {
-            Some(why) if outcome == Outcome::Done => Outcome::Refused(why),
-            Some(_) | None => outcome,
+        superseded.map_or(Outcome::Done, Outcome::Refused)
+    }
+
+    /// Has Argo CD compare an automated Application with Git, if the sync with this ID may name a commit that its branch has left.
+    ///
+    /// # Errors
+    /// The answer for the principal if the refresh has not ended soon. The repeated request then waits for the same refresh.
+    async fn refresh_for_late_sync(
+        &self,
+        key: &ResourceKey,
+        incoming: &Object,
+        sync: Operation<'_>,
+        id: &str,
+        age: Duration,
+    ) -> Result<(), Outcome> {
+        let present = || self.outbound.reconciler.stores.applications().get(key);
+        if !present()
+            .is_some_and(|it| late_syncs::needs_refresh(&it, sync, age) && !operations::has_taken(&it, id))
+        {
+            return Ok(());
         }
+        self.late_syncs.lock().retain(|_, requested_at| requested_at.elapsed() < REFRESH_LIFETIME);
+        let is_requested = self.late_syncs.lock().contains_key(id);
+        if !is_requested {
+            let refresh = |existing: &Object| Ok((with_refresh(Decision::Nothing, Some(existing)), ()));
+            self.edit_application_returning(key, incoming, refresh).await?;
+            self.late_syncs.lock().insert(id.to_owned(), Instant::now());
+        }
+        let deadline = Instant::now() + REFRESH_WAIT;
+        while present().is_some_and(|application| annotations::has_refresh(&application)) {
+            if Instant::now() >= deadline {
+                return Err(Outcome::Retry("a late sync waits for a refresh".to_owned()));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        self.late_syncs.lock().remove(id);
+        Ok(())
     }
 
     /// Decides how the local Application `existing` takes the operation that the principal has requested on `incoming`.
     ///
-    /// The operation is set, or has to wait, or is written as failed with a reason that the user sees.
+    /// The operation is set, or has to wait, or is written as failed with a reason that the user sees. The second result is
+    /// that reason if the operation has come too late.
     fn decide_start(
         &self,
         key: &ResourceKey,
@@ -94,7 +135,7 @@ impl SyncTopic {
         operation: &Value,
         request: Option<&str>,
         principal_uid: Option<&str>,
-    ) -> Result<Decision, Blocker> {
+    ) -> Result<(Decision, Option<String>), Blocker> {
         let translated = self.with_local_children(operation, existing);
         let operation = translated.as_ref().unwrap_or(operation);
         if operations::must_wait(existing, operation, request) {
@@ -111,8 +152,13 @@ impl SyncTopic {
             return Err(Blocker::Temporary("the present spec of the application is tried again"));
         }
 
-        if let Some(failed) = fail_if_superseded(existing, incoming, operation, request) {
-            return Ok(failed);
+        if let Some(age) = age_of_sync(incoming)
+            && let Some(why) = late_syncs::superseded(existing, Operation::new(operation), age, clock::now())
+        {
+            let failed = operations::fail_operation(existing, operation, request, &why, clock::now());
+            let is_new = failed != Decision::Nothing;
+            // `argocd app sync` returns only after the next comparison (`checkAppWaitConditions`, Argo CD 3.4 to 3.6).
+            return Ok((with_refresh(failed, None), is_new.then_some(why)));
         }
 
         let failure = if let Err(ambiguous) = &translated {
@@ -130,10 +176,11 @@ impl SyncTopic {
         } else {
             self.closed_project(existing)
         };
-        match failure {
-            Some(why) => Ok(operations::fail_operation(existing, operation, request, &why, clock::now())),
-            None => Ok(self.outbound.reconciler.set_operation(key, existing, operation, request)),
-        }
+        let decision = match failure {
+            Some(why) => operations::fail_operation(existing, operation, request, &why, clock::now()),
+            None => self.outbound.reconciler.set_operation(key, existing, operation, request),
+        };
+        Ok((decision, None))
     }
 
     /// Returns the operation with this cluster's namespaces for the child Applications that it selects.
@@ -210,37 +257,40 @@ impl SyncTopic {
         incoming: &Object,
         decide: impl Fn(&Object) -> Result<Decision, Blocker> + Sync,
     ) -> Outcome {
-        // The reconciler decides again after each conflict, so this keeps the blocker of its last attempt.
-        let blocker = parking_lot::Mutex::new(None);
-        let watermark = Watermark::default();
-        let done = retry_as_asked(WRITE_TIMEOUT, Error::retry_after, || {
-            self.outbound.reconciler.apply(key, |existing| {
-                watermark.read(existing);
-                let decision = self.check_identity(existing, incoming).and_then(&decide);
-                *blocker.lock() = decision.as_ref().err().copied();
-                decision.unwrap_or(Decision::Nothing)
-            })
-        })
-        .await;
-        let done = match done {
-            Ok(done) => done,
-            Err(error) => return failed(&error),
-        };
+        let edit = |existing: &Object| Ok((decide(existing)?, ()));
+        self.edit_application_returning(key, incoming, edit).await.err().unwrap_or(Outcome::Done)
+    }
 
-        match blocker.into_inner() {
+    /// Like [`Self::edit_application`], but returns the second result of `decide` in the place of `Done`.
+    async fn edit_application_returning<T: Default + Send>(
+        &self,
+        key: &ResourceKey,
+        incoming: &Object,
+        decide: impl Fn(&Object) -> Result<(Decision, T), Blocker> + Sync,
+    ) -> Result<T, Outcome> {
+        let watermark = Watermark::default();
+        let attempt = |existing: Option<&Object>| {
+            watermark.read(existing);
+            match self.check_identity(existing, incoming).and_then(&decide) {
+                Ok((decision, result)) => (decision, (result, None)),
+                Err(blocker) => (Decision::Nothing, (T::default(), Some(blocker))),
+            }
+        };
+        let write = || self.outbound.reconciler.apply_returning(key, Recording::InStore, &attempt);
+        let (done, (result, blocker)) =
+            retry_as_asked(WRITE_TIMEOUT, Error::retry_after, write).await.map_err(|error| failed(&error))?;
+        match blocker {
             None => {
                 watermark.written(&done);
-                match watermark.wait(self.outbound.reconciler.stores.applications(), key).await {
-                    Ok(()) => Outcome::Done,
-                    Err(outcome) => outcome,
-                }
+                watermark.wait(self.outbound.reconciler.stores.applications(), key).await?;
+                Ok(result)
             }
-            Some(Blocker::Temporary(reason)) => Outcome::Retry(reason.to_owned()),
+            Some(Blocker::Temporary(reason)) => Err(Outcome::Retry(reason.to_owned())),
             // The copy will be created, perhaps after that of an earlier original has been deleted.
             Some(Blocker::Permanent(reason)) if self.is_accepted(key, incoming) => {
-                Outcome::Retry(reason.to_owned())
+                Err(Outcome::Retry(reason.to_owned()))
             }
-            Some(Blocker::Permanent(reason)) => Outcome::Refused(reason.to_owned()),
+            Some(Blocker::Permanent(reason)) => Err(Outcome::Refused(reason.to_owned())),
         }
     }
 
@@ -283,29 +333,17 @@ impl SyncTopic {
     }
 }
 
-/// Returns the write that fails a late sync because it would undo a newer one of the cluster, or `None` if it would not, or if
-/// the principal has not said in `incoming` how long it has waited.
-fn fail_if_superseded(
-    existing: &Object,
-    incoming: &Object,
-    operation: &Value,
-    request: Option<&str>,
-) -> Option<Decision> {
-    let seconds = incoming.annotation(annotation::OPERATION_AGE)?.parse().ok()?;
-    let now = clock::now();
-    let why = waiting::superseded(existing, Operation::new(operation), Duration::from_secs(seconds), now)?;
-    let failed = operations::fail_operation(existing, operation, request, &why, now);
-    // `argocd app sync` returns only after the next comparison.
-    let refresh = BTreeMap::from([(annotation::REFRESH, "normal")]);
-    Some(annotations::add_requests(failed, None, &refresh))
+/// Returns for how long the sync in an event has waited, if the principal says that.
+fn age_of_sync(incoming: &Object) -> Option<Duration> {
+    incoming.annotation(annotation::OPERATION_AGE)?.parse().ok().map(Duration::from_secs)
 }
 
-/// Returns the message for users if a decision is one of [`fail_if_superseded`].
-fn reason_if_superseded(decision: &Decision) -> Option<String> {
-    let Decision::Replace(next) = decision else { return None };
-    let next = Application::of(next);
-    let message = next.operation_message();
-    (!next.has_operation() && waiting::is_superseded_message(message)).then(|| message.to_owned())
+/// Adds the request for a refresh to a decision, unless `existing` has one, which may be for a hard refresh.
+fn with_refresh(decision: Decision, existing: Option<&Object>) -> Decision {
+    if existing.is_some_and(annotations::has_refresh) {
+        return decision;
+    }
+    annotations::add_requests(decision, existing, &BTreeMap::from([(annotation::REFRESH, "normal")]))
 }
 
 /// Gives `selected`, an entry in an operation's list of resources, the namespace of the Application of the same name among

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tiphys_core::process::clock;
 use tiphys_model::Object;
 use tiphys_model::object::ObjectExt as _;
 use tokio_util::sync::CancellationToken;
@@ -39,6 +40,14 @@ impl Component for TimelineCache {
 
 impl TimelineCache {
     pub(super) fn facts(&self, application: &Object) -> Arc<[Fact]> {
+        let of_status = self.facts_of_status(application);
+        match facts::of_missed_deadline(application, clock::now()) {
+            Some(missed) => of_status.iter().cloned().chain([missed]).collect(),
+            None => of_status,
+        }
+    }
+
+    fn facts_of_status(&self, application: &Object) -> Arc<[Fact]> {
         if let Some(known) = self.known(application) {
             return known;
         }

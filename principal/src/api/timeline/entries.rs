@@ -15,7 +15,7 @@ const MERGE_TIME: SignedDuration = SignedDuration::from_mins(5);
 const MAX_AGENTS: usize = 50;
 
 /// One thing that has happened to a [`Source`]. Its fields become those of a [`TimelineEntry`].
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Fact {
     pub(super) time: Timestamp,
     pub(super) kind: EntryKind,

@@ -82,6 +82,14 @@ fn bad_health(overview: &Overview) -> Option<Fact> {
     Some(Fact { detail: detail(overview.reason.as_deref().unwrap_or_default()), ..fact })
 }
 
+/// Returns the fact of an Application that has not become `Healthy` in time. Unlike the others, it arises without a new status.
+pub(super) fn of_missed_deadline(application: &Object, now: Timestamp) -> Option<Fact> {
+    let overview = Application::of(application).overview();
+    let deadline = overview.progress_deadline().filter(|deadline| *deadline <= now)?;
+    let fact = Fact::new(deadline, EntryKind::Failure, &format!("stayed {}", overview.health.as_ref()?));
+    Some(Fact { detail: detail(overview.reason.as_deref().unwrap_or_default()), ..fact })
+}
+
 /// Returns the fact of an Application's first error. The mark of an outage does not count, because that is a fact of the agent.
 /// The condition in which Argo CD repeats the message of a failed automated sync gives no second fact.
 fn error(overview: &Overview) -> Option<Fact> {
@@ -98,7 +106,7 @@ fn error(overview: &Overview) -> Option<Fact> {
 
 /// Returns when an Application has got the mark of its cluster's outage, or `None` if it has none.
 pub(super) fn marked_at(application: &Object) -> Option<Timestamp> {
-    Application::of(application).overview().outage()?.last_transition_time().parse().ok()
+    Some(Application::of(application).overview().outage()?.since)
 }
 
 /// Returns the facts of an agent's `past` outages, and of the present one if it is disconnected `since` a known time. They are no

@@ -76,6 +76,9 @@ pub(super) fn snapshot(
     let counts = applications.iter().map(AsRef::as_ref).collect::<ApplicationCounts>();
     let is_connected = applications::is_connected(principal, name);
     let listed = applications::worst_first(applications, MAX_APPLICATIONS);
+    let mut rows: Vec<_> =
+        listed.iter().map(|listed| applications::row(name, listed, is_connected)).collect();
+    applications::add_hold_reasons(principal, &mut rows);
     let mut problems = agents.recent_errors.recent();
     problems.retain(|problem| problem.agent.as_ref() == Some(name));
     let waiting = waiting_changes(agents, name);
@@ -83,7 +86,7 @@ pub(super) fn snapshot(
         now: clock::now(),
         principal: PrincipalInfo::new(principal, page),
         agent: Agent::new(entry, counts, &principal.metrics.counters(), principal),
-        applications: listed.iter().map(|listed| applications::row(name, listed, is_connected)).collect(),
+        applications: rows,
         waiting,
         problems,
         has_runner: agents.get(name).is_some_and(|agent| agent.has(Feature::Runner)),

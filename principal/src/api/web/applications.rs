@@ -5,14 +5,16 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use tiphys_admin::applications::ApplicationRow;
+use tiphys_core::process::clock;
 use tiphys_kube::informer::Change;
+use tiphys_model::argocd::overlay::{Notice, split};
 use tiphys_model::argocd::{
     Application, CHILD_WARNING, HELD_BY_ROLLOUT, HealthStatus, Overview, STALE_WARNING, SyncStatus,
     project_of,
 };
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::text::abridged;
-use tiphys_model::{AgentName, Kind, Object};
+use tiphys_model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_rules::dependencies;
 
 use crate::component::{Component, ResourceChange};
@@ -25,7 +27,8 @@ pub(super) struct ApplicationCounts {
     synced: usize,
     out_of_sync: usize,
     degraded: usize,
-    /// The number of Applications that are Degraded, Missing or OutOfSync, or have an error, stale manifests or a broken child.
+    /// The number of Applications that are Degraded, Missing, OutOfSync or Progressing for ten minutes, or have an error, stale
+    /// manifests or a broken child.
     problems: usize,
     /// The number of those problems that say that the state is unknown, because the cluster is offline or stalled.
     unknown: usize,
@@ -93,9 +96,8 @@ pub(super) fn revisions(application: &Object) -> &[String] {
     &overview(application).revisions
 }
 
-/// Returns true if an Application is degraded, missing or out of sync, or has an error, stale manifests or a child with problems.
 pub(super) fn has_problem(application: &Object) -> bool {
-    !overview(application).problems().is_empty()
+    overview(application).needs_attention(clock::now())
 }
 
 /// Returns the name of the ApplicationSet that owns an Application, if one does.
@@ -169,6 +171,22 @@ pub(super) fn row(agent: &AgentName, application: &Object, connected: bool) -> A
         set: set_of(application).map(str::to_owned),
         dependencies: dependency_message(application),
         hold: overview.condition(HELD_BY_ROLLOUT).map(|held| held.message().to_owned()),
+        waiting: Vec::new(),
+    }
+}
+
+/// Adds to each row why its Application's changes wait.
+pub(super) fn add_hold_reasons(principal: &Principal, rows: &mut [ApplicationRow]) {
+    let applications = &principal.applications;
+    for row in rows {
+        let key = ResourceKey::new(Kind::Application, row.namespace.as_str(), row.name.as_str());
+        let Some(application) = applications.store.get(&key) else { continue };
+        row.waiting = (applications.hold_reasons)(&row.agent, &application);
+        // The agent does not know of a held deletion, and advises creating the dependency that has been deleted with it.
+        if application.is_deleting() && split(&application).1.notices.contains_key(&Notice::DeletionHeld) {
+            let advice = row.dependencies.take();
+            row.error.take_if(|error| advice.as_ref() == Some(error));
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use tiphys_admin::applications::{
     ApplicationGroup, ApplicationList, ApplicationRow, DEFAULT_LIMIT, RevisionUse,
 };
-use tiphys_model::argocd::{Application, Deployed, HealthStatus, Source, SyncStatus, project_of};
+use tiphys_model::argocd::{Application, Deployed, HealthStatus, Source, project_of};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::selector::Selector;
 use tiphys_model::{AgentName, Object};
@@ -32,7 +32,7 @@ const MAX_REVISIONS: usize = 5;
 pub(in crate::api) struct Search {
     /// Words, separated by spaces, each of which must match. [`search_words`] says how.
     search: String,
-    /// If this is true, only Applications that are Degraded, Missing or OutOfSync, or have an error, stale manifests or a broken child, match.
+    /// If this is true, only Applications that need attention match.
     problems: bool,
     /// A label selector for the cluster Secrets of the agents.
     selector: String,
@@ -56,7 +56,9 @@ pub(in crate::api) async fn serve(
     // The search of a large fleet would hold up the other tasks of this thread.
     let listing = tokio::task::spawn_blocking(move || {
         let selected = on_selected_clusters(&searched, &selector);
-        search.list(&selected, |agent| applications::is_connected(&searched, agent))
+        let mut list = search.list(&selected, |agent| applications::is_connected(&searched, agent));
+        applications::add_hold_reasons(&searched, &mut list.items);
+        list
     });
     let mut list =
         listing.await.map_err(|error| Refused(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
@@ -270,7 +272,7 @@ fn summarise(name: &str, members: &[&Match]) -> ApplicationGroup {
 /// revisions with which it was compared, so those only count if it has never been synced.
 fn running_revisions(application: &Object) -> Vec<&str> {
     match &overview(application).deployed {
-        Some(deployed) if sync_status(application) != SyncStatus::Synced => {
+        Some(deployed) if !overview(application).runs_revisions => {
             deployed.revision.split(',').filter(|revision| !revision.is_empty()).collect()
         }
         Some(_) | None => revisions(application).iter().map(String::as_str).collect(),
@@ -300,7 +302,7 @@ fn count_clusters(matches: &[&Match]) -> usize {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use tiphys_model::argocd::{AT_REVISION, CLUSTER_UNREACHABLE, LAST_KNOWN_STATE};
+    use tiphys_model::argocd::CLUSTER_UNREACHABLE;
 
     use super::*;
 
@@ -358,7 +360,7 @@ mod tests {
 
     #[test]
     fn offline_application_is_found_by_commit_and_image() {
-        let message = format!("off{LAST_KNOWN_STATE}OutOfSync, Healthy{AT_REVISION}{NEW}");
+        let message = format!("off; last known state: OutOfSync, Healthy at revision {NEW}");
         let image = "1.dkr.us-east-1.example.com/team/nginx:1.25-RC@sha256:00db";
         let status = json!({
             "sync": {"status": "Unknown"},

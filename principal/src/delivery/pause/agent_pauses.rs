@@ -76,6 +76,7 @@ pub(crate) fn details(agent: &Agent) -> Details {
     let pauses = agent.state::<Pauses>();
     let cluster_problem = agent.cluster_problem();
     let stall = agent.stall();
+    let clock_offset_seconds = agent.clock_offset();
     let state = pauses.state.lock();
     let unlogged_pauses = state.unlogged.iter().map(Into::into).collect();
     let mut unfinished = state.unfinished().unwrap_or_default();
@@ -88,7 +89,15 @@ pub(crate) fn details(agent: &Agent) -> Details {
         state.unlogged.iter().chain(&state.local).filter(|pause| state.in_force.contains(pause));
     // Reports to other principals have a limited length.
     let agent_pauses = agent_pauses.take(Unfinished::MAX).map(Record::shortened).collect();
-    Details { unfinished, unlogged_pauses, agent_pauses, may_deploy, cluster_problem, stall }
+    Details {
+        unfinished,
+        unlogged_pauses,
+        agent_pauses,
+        may_deploy,
+        cluster_problem,
+        stall,
+        clock_offset_seconds,
+    }
 }
 
 /// The pauses of one agent, and its last acknowledgement of them. Each agent has one, as `agent.state::<Pauses>()`.

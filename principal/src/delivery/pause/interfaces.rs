@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use tiphys_model::{AgentName, Object};
-use tiphys_rules::pause::in_force;
+use tiphys_rules::pause::{Record, in_force};
 use tiphys_sync::session::features::Feature;
 
 use super::PauseController;
@@ -48,6 +48,16 @@ impl PauseStatus for PauseController {
 pub(crate) struct AgentWindows;
 
 impl PauseWindows for AgentWindows {
+    fn in_force(&self, agent: &Agent) -> Vec<Record> {
+        let mut pauses = agent.state::<Pauses>().get();
+        // Only the principal with the session hears of the pauses that are not in the log.
+        if let Some(session) = agent.remote_session() {
+            pauses.retain(|pause| pause.version > 0);
+            pauses.extend(session.details.agent_pauses);
+        }
+        pauses
+    }
+
     fn add_to(&self, agent: &Agent, project: &mut Object) {
         if !agent.has(Feature::OwnWindows) {
             agent.state::<Pauses>().close_windows(project, agent.has(Feature::PauseWitness));

@@ -7,11 +7,13 @@ use std::time::Duration;
 use kube::api::ObjectMeta;
 use parking_lot::{Mutex, RwLock};
 use tiphys_core::process::work_queue::WorkQueue;
+use tiphys_model::argocd::overlay::Failure;
 use tiphys_model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_rules::pinning::{Revisions, Spec};
 use tiphys_rules::rollouts::plan::{Records, key_of};
 use tiphys_rules::rollouts::record::{At, Entry};
 use tiphys_rules::rollouts::user_syncs;
+use tiphys_rules::rollouts::waits::{self, RolloutWait};
 use tiphys_rules::sync::rollout_mark::RolloutMark;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -140,11 +142,18 @@ impl Holds for HoldState {
         }
     }
 
-    fn sync_refusal(&self, agent: &AgentName, original: &Object) -> Option<String> {
+    fn sync_refusal(&self, agent: &AgentName, original: &Object) -> Option<Failure> {
         let records = &self.stored.read().records;
         let entry = records.entry(agent, original)?;
         let state = records.states.get(&entry.rollout).cloned().unwrap_or_default();
         user_syncs::refusal(original, entry, &state)
+    }
+
+    fn wait(&self, agent: &AgentName, original: &Object) -> Option<RolloutWait> {
+        let records = &self.stored.read().records;
+        let entry = records.entry(agent, original)?;
+        let state = records.states.get(&entry.rollout).cloned().unwrap_or_default();
+        waits::of(original, entry, &state)
     }
 
     fn withhold(&self, agent: &AgentName, application: &ResourceKey) {

@@ -16,6 +16,7 @@ use tiphys_net::transport::tunnel::Requester;
 use tiphys_sync::session::features::{Feature, Features};
 use tokio_util::sync::CancellationToken;
 
+use super::link_times::LinkTimes;
 use super::remote_sessions::{RemoteSession, RemoteTunnel};
 use super::{Agent, Agents};
 
@@ -363,6 +364,7 @@ impl Agents {
     ) -> SessionHandle {
         let agent = self.get_or_create(name, mode);
         *agent.profile.lock() = claims.map(|claims| claims.profile.clone()).unwrap_or_default();
+        *agent.link_times.lock() = LinkTimes::default();
         let cancel = parent.child_token();
         let claimed_number = claims.and_then(|claims| claims.session);
         let claimed_number = claimed_number.unwrap_or_else(|| now.as_millisecond().unsigned_abs());

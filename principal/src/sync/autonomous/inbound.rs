@@ -1,21 +1,19 @@
 //! Handles events from autonomous agents, which own their Applications and AppProjects.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
-use tiphys_model::argocd::{Application, annotation};
+use tiphys_model::argocd::annotation;
 use tiphys_model::event::Payload;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::resource::Published;
 use tiphys_model::{Event, EventKind, Kind, Object, ResourceKey, SourceUid, Target};
 use tiphys_rules::sync::mirror::{Desired, Mirror};
-use tiphys_rules::sync::operations;
-use tiphys_rules::sync::ownership::{self, AdoptionPolicy, Decision, Policy};
+use tiphys_rules::sync::ownership::{self, AdoptionPolicy, Policy};
 use tiphys_sync::session::topic::Outcome;
 
 use crate::routing::mapping::is_project_of;
 use crate::sync::SyncTopic;
-use crate::sync::status::apply;
+use crate::sync::status::writer::Incoming;
 
 /// The refusal of an AppProject whose name at the control plane is in use.
 #[derive(Debug, thiserror::Error)]
@@ -61,20 +59,9 @@ impl SyncTopic {
     /// is replaced only if its annotation allows that.
     async fn update_copy(&self, kind: Kind, event: &Event, incoming: &Object) -> Outcome {
         let location = self.sync.inventory.mirror_location(&self.agent.name);
-        let with_conditions = match location.key(kind, incoming.name()) {
-            Ok(key) if kind == Kind::Application => {
-                self.sync.outbound.withdraw_abandoned_sync(&self.agent, &key, incoming);
-                self.with_conditions(&key, event, incoming)
-            }
-            Ok(_) | Err(_) => Cow::Borrowed(incoming),
-        };
-        let incoming = &*with_conditions;
         let cluster = self.sync.inventory.cluster_names(&self.agent);
         let copy = match location.build_copy(kind, incoming, &cluster, self.features.status_form()) {
-            Ok(copy) if kind == Kind::Application => {
-                Arc::new(self.sync.quiet.filter_copy(&self.features, incoming, copy))
-            }
-            Ok(copy) => Arc::new(copy),
+            Ok(copy) => copy,
             Err(error) => return Outcome::Refused(error.to_string()),
         };
 
@@ -91,14 +78,17 @@ impl SyncTopic {
         }
 
         self.sync.ledger.release_copy(&self.agent.name, &key);
-        let accept = |mirror: &mut Mirror| mirror.accept(key.clone(), Desired::Present(copy));
-        let gate = self.sync.backlog.gate(&self.agent, &key);
-        let decide = |existing: Option<&Object>| {
-            let decision = self.with_operation(&key, reconciler.decide(&key, existing), incoming);
-            gate.pass(existing, decision)
+        let written = if kind == Kind::Application {
+            self.sync.outbound.withdraw_abandoned_sync(&self.agent, &key, incoming);
+            let report = Incoming { agent: &self.agent, key: &key, event, application: incoming };
+            let filter = |copy| self.sync.quiet.filter_copy(&self.features, incoming, copy);
+            self.sync.statuses.write_copy(report, &copy, filter).await
+        } else {
+            let accept = |mirror: &mut Mirror| mirror.accept(key.clone(), Desired::Present(Arc::new(copy)));
+            reconciler.accept(&key, accept, |existing| reconciler.decide(&key, existing)).await.map(drop)
         };
-        match reconciler.accept(&key, accept, decide).await {
-            Ok(_) => {}
+        match written {
+            Ok(()) => {}
             Err(error) if error.is_unavailable() => return Outcome::Retry(error.to_string()),
             // The agent may send a newer state at once. This one is tried again in the background.
             Err(error) => return Outcome::Refused(error.to_string()),
@@ -107,24 +97,7 @@ impl SyncTopic {
             self.report_takeover(kind, &replaced);
         }
 
-        if kind == Kind::Application {
-            self.end_finished_requests(&key, event, incoming).await
-        } else {
-            Outcome::Done
-        }
-    }
-
-    /// Adds the cluster's operation to the update of a copy that has none. In a write of its own, it would come too late for
-    /// `argocd app sync`; see [`operations::copy_running_operation`].
-    fn with_operation(&self, key: &ResourceKey, mut decision: Decision, incoming: &Object) -> Decision {
-        if let Decision::Replace(next) = &mut decision
-            && Application::of(incoming).has_operation()
-            && !Application::of(next).has_operation()
-            && !self.agent.outbox.read(|outbox| outbox.is_withdrawing(key))
-        {
-            operations::copy_running_operation(next, incoming, true);
-        }
-        decision
+        Outcome::Done
     }
 
     /// Returns the original that users have created at the control plane under the key of a new copy, if there is one.
@@ -134,20 +107,6 @@ impl SyncTopic {
             return None;
         }
         self.sync.inventory.store(key.kind).get(key).filter(|stored| stored.source_uid().is_none())
-    }
-
-    /// Removes the requests from a copied Application that its cluster has carried out.
-    async fn end_finished_requests(&self, key: &ResourceKey, event: &Event, incoming: &Object) -> Outcome {
-        self.with_requests(key, event, incoming, |existing, may_be_older| {
-            let ended = apply::end_requests(existing, incoming, incoming.uid(), may_be_older);
-            let Decision::Replace(next) = &ended else { return ended };
-            // While an operation was requested, the copy did not show the last one. The same write catches up on that.
-            match self.sync.inventory.reconciler().decide(key, Some(next)) {
-                Decision::Replace(next) => Decision::Replace(next),
-                _ => ended,
-            }
-        })
-        .await
     }
 
     /// Warns that the agent's resource has replaced an original which users had created at the control plane.

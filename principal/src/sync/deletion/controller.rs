@@ -9,7 +9,6 @@
 
 mod answers;
 mod budgets;
-mod conditions;
 mod config_maps;
 mod delivery;
 mod observations;
@@ -22,7 +21,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::informer::Change;
 use tiphys_model::cluster_claims::ClusterClaims;
 use tiphys_model::object::ObjectExt as _;
@@ -34,6 +32,7 @@ use self::config_maps::DeletionStore;
 use crate::component::{Component, ResourceChange, Stage, WaitingFor};
 use crate::fleet::sessions::SessionHandle;
 use crate::metrics::Metrics;
+use crate::routing::status_queue::Urgency;
 use crate::sync::deletion::ledger::DeletionLedger;
 use crate::sync::outbound::Outbound;
 use crate::sync::spec::inventory::Inventory;
@@ -50,8 +49,6 @@ pub(crate) struct DeletionController {
     metrics: Arc<Metrics>,
     /// Whether `--label-selector` is set, so that the informers lack the originals without these labels.
     is_selective: bool,
-    /// Applications whose condition about a held deletion may be outdated.
-    conditions: WorkQueue<ResourceKey, AgentName>,
     /// The limits of recently deleted AppProjects, by name.
     former_limits: Mutex<BTreeMap<String, FormerLimit>>,
 }
@@ -73,7 +70,7 @@ impl Component for DeletionController {
     }
 
     async fn run(&self, cancel: CancellationToken) {
-        tokio::join!(self.work(cancel.clone()), self.write_conditions(cancel));
+        self.work(cancel).await;
     }
 
     /// Records each original, reacts to its deletion, and warns about an AppProject with an invalid limit.
@@ -113,6 +110,13 @@ impl Component for DeletionController {
 }
 
 impl DeletionController {
+    /// Has an Application's status show whether its deletion is held. Call it when the deletion of a copy was held or released.
+    fn update_notice(&self, key: &ResourceKey) {
+        if key.kind == Kind::Application {
+            self.inventory.status_queue().push(key.clone(), Urgency::Now);
+        }
+    }
+
     /// Handles an original that was deleted or is being deleted.
     ///
     /// If its agent has not connected since this process started, no other component queues the question whether the copy
@@ -157,7 +161,6 @@ impl DeletionController {
             ledger,
             outbound,
             is_selective,
-            conditions: WorkQueue::default(),
             former_limits: Mutex::default(),
         }
     }

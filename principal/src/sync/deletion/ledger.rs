@@ -9,7 +9,6 @@ pub(crate) mod rules;
 use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
-use serde_json::{Value, json};
 use tiphys_admin::held_deletion::Reason;
 use tiphys_core::process::clock;
 use tiphys_kube::informer::Change;
@@ -28,9 +27,6 @@ use crate::fleet::sessions::Agent;
 use crate::routing::cluster_references::ClusterNames;
 use crate::routing::mapping::{Mapping, project_of_repository};
 use crate::sync::spec::projection::differs;
-
-/// The type of the condition of an Application whose deletion is held. Argo CD shows types that end with `Warning`.
-pub(crate) const DELETION_HELD: &str = "DeletionHeldWarning";
 
 /// The state of all deletions, shared between the worker and the parts that ask it about copies.
 #[derive(Debug)]
@@ -278,8 +274,8 @@ impl DeletionLedger {
         self.state.lock().rules.is_released_for(agent, uid)
     }
 
-    /// Returns the condition that tells users of Argo CD why an Application stays, or `None` if no deletion of it is held.
-    pub(crate) fn condition(&self, agent: &AgentName, original: &Object) -> Option<Value> {
+    /// Returns the message for an original whose deletion is held for this agent.
+    pub(crate) fn held_message(&self, agent: &AgentName, original: &Object) -> Option<String> {
         if !original.is_deleting() {
             return None;
         }
@@ -295,7 +291,7 @@ impl DeletionLedger {
             "the deletion is held, and the workload keeps running: {cause}. `tiphys deletions confirm {name}` carries it out, \
              `tiphys deletions cancel {name}` restores the Application{hint}"
         );
-        Some(json!({ "type": DELETION_HELD, "message": message }))
+        Some(message)
     }
 
     /// Releases the deletion of an original for all its other copies, and forgets the hold and the confirmation of this one.

@@ -1,20 +1,19 @@
 //! Handles events from managed agents, mainly the status of Applications.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-
-use tiphys_core::process::clock;
+use tiphys_core::process::retry::retry_as_asked;
 use tiphys_model::argocd::annotation;
 use tiphys_model::event::{Failure, Payload};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Event, EventKind, Kind, Object, ResourceKey, SourceUid, Target};
+use tiphys_sync::backend::Error;
+use tiphys_sync::reconciler::WRITE_TIMEOUT;
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::topic::Outcome;
 
 use crate::routing::mapping::Rule;
 use crate::sync::SyncTopic;
 use crate::sync::status::apply;
-use crate::sync::status::duplicate_controller::keep_condition;
-use crate::sync::status::rollout_notices::{has_recent_refusal, keep_refusal};
+use crate::sync::status::writer::Incoming;
 
 impl SyncTopic {
     /// Handles an event from a managed agent: the status, the deletion or the failure of an Application's copy, or a resync
@@ -81,29 +80,9 @@ impl SyncTopic {
         self.sync.outbound.withdraw_abandoned_sync(&self.agent, &key, incoming);
         let original = self.sync.inventory.application_store().get(&key);
         let is_ours = incoming.annotation(annotation::PRINCIPAL_UID) == Some(&self.sync.principal_uid);
-        let incoming = self.with_conditions(&key, event, incoming);
-        let incoming = &*self.sync.quiet.filter_status(&self.features, &key, incoming);
-        let gate = self.sync.backlog.gate(&self.agent, &key);
-        let now = clock::now();
-        // This is atomic only because the closure that sets it must be `Fn` and `Sync`.
-        let needs_second_write = AtomicBool::new(false);
-        let take = |existing: Option<&Object>, may_be_older| {
-            // This runs for each attempt to write, because the condition may be added meanwhile.
-            let incoming = keep_condition(self.sync.inventory.mapping(), existing, incoming);
-            let incoming = keep_refusal(existing, &incoming, now);
-            let decision = apply::take_status(existing, &incoming, may_be_older);
-            let first_write = apply::show_running_first(existing, &decision);
-            needs_second_write.store(first_write.is_some(), Ordering::Relaxed);
-            gate.pass(existing, first_write.unwrap_or(decision))
-        };
-        let mut outcome = self.with_requests(&key, event, incoming, take).await;
-        if outcome == Outcome::Done && needs_second_write.load(Ordering::Relaxed) {
-            outcome = self.with_requests(&key, event, incoming, take).await;
-        }
-        // The cluster has no reason to send the status that ends the display of a refused sync.
-        if self.sync.inventory.application_store().get(&key).is_some_and(|it| has_recent_refusal(&it, now)) {
-            self.sync.requests.crossed(&self.agent, &key);
-        }
+        let application = &*self.sync.quiet.filter_status(&self.features, &key, incoming);
+        let report = Incoming { agent: &self.agent, key: &key, event, application };
+        let outcome = self.answer(self.sync.statuses.write_report(report).await);
 
         if let Some(original) = &original
             && is_ours
@@ -117,7 +96,9 @@ impl SyncTopic {
         }
         if let Outcome::Refused(reason) = &outcome {
             let message = format!("the status from agent {} cannot be stored: {reason}", self.agent.name);
-            self.reconcile(&key, |existing| apply::set_failure(existing, &message, clock::now())).await;
+            if let Err(error) = self.sync.statuses.write_failure(&key, &message).await {
+                tracing::warn!(%key, %error, "cannot show that a status cannot be stored");
+            }
         }
         outcome
     }
@@ -134,7 +115,9 @@ impl SyncTopic {
         {
             self.sync.ledger.finish(&self.agent.name, &key, &uid);
         }
-        self.reconcile(&key, |existing| apply::finish_deletion(existing, incoming)).await
+        let reconciler = self.sync.inventory.reconciler();
+        let write = || reconciler.apply(&key, |existing| apply::finish_deletion(existing, incoming));
+        self.answer(retry_as_asked(WRITE_TIMEOUT, Error::retry_after, write).await.map(drop))
     }
 
     /// Returns true if the original with this UID exists, and is not being deleted. All Applications are searched only if it is
@@ -163,6 +146,6 @@ impl SyncTopic {
             events.resource_refused(&self.agent.name, Kind::Application, &object, &failure.message);
         }
         let message = format!("agent {}: {}", self.agent.name, failure.message);
-        self.reconcile(&key, |existing| apply::set_failure(existing, &message, clock::now())).await
+        self.answer(self.sync.statuses.write_failure(&key, &message).await)
     }
 }

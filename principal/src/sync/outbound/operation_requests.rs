@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tiphys_kube::informer::Change;
+use tiphys_model::argocd::overlay::split;
 use tiphys_model::argocd::{Application, field};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Kind, Mode, Object, ResourceKey};
@@ -12,7 +13,6 @@ use tiphys_sync::session::pump::Outgoing;
 
 use super::{Outbound, SendAs};
 use crate::fleet::sessions::Agent;
-use crate::sync::status::apply::{is_mark, is_sync_caused_by_mark};
 
 impl Outbound {
     /// Sends the agent the change of an Application's operation: a new request, its withdrawal, or its termination.
@@ -25,7 +25,7 @@ impl Outbound {
             Requested::Nothing => self.withdraw_operation(agent, old, new),
             // Like Argo CD's server, the principal starts no operation of an Application that is being deleted.
             _ if new.is_deleting() => agent.outbox.fill(|outbox| outbox.withdraw(key.clone(), None)),
-            _ if is_sync_caused_by_mark(new) => {}
+            _ if waiting::is_provoked(new) => {}
             _ if operations::needs_id(old.map(Arc::as_ref), new) => {
                 self.operation_ids.assign(old.map(Arc::as_ref), new);
             }
@@ -47,12 +47,11 @@ impl Outbound {
         }
     }
 
-    /// Gives an ID to a request that still has none, so that it is sent. A request that was held back by the mark of an outage
-    /// needs this, because the watch does not report this process's own write that ends the mark.
+    /// Gives an ID to a request that still has none, so that it is sent.
     pub(crate) fn ensure_operation_id(&self, application: &Object) {
         if operations::requested(application) == Requested::WithoutId
             && !application.is_deleting()
-            && !is_sync_caused_by_mark(application)
+            && !waiting::is_provoked(application)
         {
             self.operation_ids.assign(None, application);
         }
@@ -63,7 +62,7 @@ impl Outbound {
     pub(super) fn date_request_for_absent_agent(&self, change: &Change) {
         if let Change::Applied { old: Some(old), new } = change
             && operations::needs_id(Some(old), new)
-            && !is_sync_caused_by_mark(new)
+            && !waiting::is_provoked(new)
             && self.is_for_absent_agent(new)
         {
             self.operation_ids.assign(Some(old), new);
@@ -99,16 +98,17 @@ impl Outbound {
         }
     }
 
-    /// Withdraws a sync that has ended at the control plane during an outage, if the status `on_cluster` shows that it still waits
-    /// for the application controller. Call it before that status ends the mark of the outage.
+    /// Withdraws a sync that has ended at the control plane, if the status `on_cluster` shows that it still waits
+    /// for the application controller. Call it before that status ends the overlay.
     ///
-    /// This needs no memory of the failure, so it also works after a restart, and at another principal. Without the mark, the
+    /// This needs no memory of the failure, so it also works after a restart, and at another principal. Without an overlay, the
     /// request may be missing because of a failover, which must not lose the sync.
     pub(crate) fn withdraw_abandoned_sync(&self, agent: &Agent, key: &ResourceKey, on_cluster: &Object) {
         let Some(shown) = self.inventory.application_store().get(key) else { return };
         let Some(sync) = waiting::abandoned(&shown, on_cluster) else { return };
-        let is_marked = Application::of(&shown).conditions().any(is_mark);
-        if !is_marked || agent.is_elsewhere() || !agent.has(Feature::OperationNames) {
+        let (_, overlay) = split(&shown);
+        let may_have_failed = overlay.unknown.is_some() || overlay.sync.is_some();
+        if !may_have_failed || agent.is_elsewhere() || !agent.has(Feature::OperationNames) {
             return;
         }
         let mut withdrawn = Object { status: None, ..Object::clone(&shown) };
@@ -118,14 +118,16 @@ impl Outbound {
     }
 
     /// Takes an operation that has left the Application out of the outbox. If a user has removed it, also asks the cluster
-    /// to remove it, and likewise if it has failed because the cluster's application controller is stalled: that would run it
-    /// on its return. In the other cases, the cluster has finished the operation or never got it, or else
+    /// to remove it, and likewise if it has failed at the control plane while its agent is connected: the controller could
+    /// still start it. In the other cases, the cluster has finished the operation or never got it, or else
     /// [`Self::withdraw_abandoned_sync`] finds it in the cluster's next status.
     fn withdraw_operation(&self, agent: &Agent, old: Option<&Arc<Object>>, new: &Object) {
         let Some(old) = old.filter(|old| Application::of(old).has_operation()) else { return };
         let key = new.key(Kind::Application);
         let has_finished = self.operation_ids.take_removal(old);
-        let is_given_up = agent.stall().is_some() && waiting::unstarted(old).is_some();
+        let is_given_up = agent.connected_since().is_some()
+            && waiting::unstarted(old).is_some()
+            && split(new).1.sync.is_some();
         let must_tell_agent = !has_finished
             && (is_given_up || operations::is_withdrawal(old, new))
             && !agent.is_elsewhere()

@@ -12,6 +12,7 @@ use tiphys_core::process::rate_limiter::RateLimiter;
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::informer::Change;
 use tiphys_model::argocd::Application;
+use tiphys_model::argocd::overlay::split;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Kind, Mode, Object, ResourceKey};
 use tiphys_rules::sync::{finalizers, operations};
@@ -113,7 +114,7 @@ impl ForeignWrites {
         }
         let has_lost_operation =
             Application::of(old).has_operation() && !Application::of(new).has_operation();
-        let is_changed = has_lost_operation || old.status != new.status || has_lost_hook(old, new);
+        let is_changed = has_lost_operation || has_other_report(old, new) || has_lost_hook(old, new);
         let is_withdrawn = agent.outbox.read(|outbox| outbox.is_withdrawing(&new.key(Kind::Application)));
         let is_by_user =
             operations::is_requested(new) || operations::is_termination(old, new) || is_withdrawn;
@@ -121,6 +122,16 @@ impl ForeignWrites {
             self.check(Arc::clone(agent), Kind::Application, new);
         }
     }
+}
+
+/// Returns false if a write has changed no more of the status than an overlay that leaves the report as it is.
+fn has_other_report(old: &Object, new: &Object) -> bool {
+    if old.status == new.status {
+        return false;
+    }
+    let (former_report, former_overlay) = split(old);
+    let (report, overlay) = split(new);
+    report != former_report || (former_overlay.covers_report() && !overlay.covers_report())
 }
 
 /// Returns true if a write has removed the finalizer of a delete hook, as `argocd app create --upsert` does. Only a status brings

@@ -11,11 +11,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
+use tiphys_core::process::clock;
 use tiphys_kube::event_recorder::EventRecorder;
 use tiphys_kube::informer::{Store, Stores};
+use tiphys_model::argocd::{Application, INVALID_SPEC, project_of};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::resource::Counted;
 use tiphys_model::{AgentName, Kind, Mode, Object, ResourceKey};
+use tiphys_rules::hold_reasons::{self, HoldFacts};
+use tiphys_rules::pause::Depth;
 use tiphys_rules::sync::ownership::{AdoptionPolicy, MismatchPolicy, Policy};
 use tiphys_rules::sync::preserved::PreservedKeys;
 use tiphys_rules::sync::quiet::StatusForm;
@@ -35,6 +39,7 @@ use crate::routing::global_projects::GlobalProjects;
 use crate::routing::holds::{Hold, Holds};
 use crate::routing::mapping::{Mapping, Rule, project_of_repository, trimmed_cluster_text};
 use crate::routing::pauses::PauseWindows;
+use crate::routing::status_queue::StatusQueue;
 use crate::sync::SyncState;
 
 /// How long the reconciler waits before it restores a missing copy. Within this time, a principal learns whether the
@@ -66,6 +71,7 @@ pub(crate) struct Inventory {
     /// Writes resources to the API server, and remembers the desired state of the copies from autonomous agents.
     reconciler: Reconciler,
     digests: DigestCache,
+    status_queue: StatusQueue,
 }
 
 impl Inventory {
@@ -102,6 +108,7 @@ impl Inventory {
             windows,
             agents,
             digests: DigestCache::default(),
+            status_queue: StatusQueue::default(),
         }
     }
 
@@ -131,6 +138,35 @@ impl Inventory {
 
     pub(crate) fn reconciler(&self) -> &Reconciler {
         &self.reconciler
+    }
+
+    pub(crate) fn status_queue(&self) -> &StatusQueue {
+        &self.status_queue
+    }
+
+    /// Returns the causes that keep an Application's changes from this agent, and that its status does not show.
+    pub(crate) fn hold_facts(&self, name: &AgentName, application: &Object) -> HoldFacts {
+        let agent = self.agents.get(name);
+        let key = application.key(Kind::Application);
+        let is_disconnected = match &agent {
+            Some(agent) => agent.joined().is_none(),
+            // A mistyped destination is no cluster that could come back.
+            None => Application::of(application).overview().condition(INVALID_SPEC).is_none(),
+        };
+        let pauses = agent.as_ref().map(|agent| self.windows.in_force(agent)).unwrap_or_default();
+        let is_exempt =
+            agent.is_some_and(|agent| agent.outbox.read(|outbox| outbox.exemptions().contains(&key)));
+        HoldFacts {
+            is_disconnected,
+            is_exempt: is_exempt && pauses.iter().any(|pause| pause.depth == Depth::Syncs),
+            pauses: if is_exempt { Vec::new() } else { pauses },
+            rollout: self.holds.wait(name, application),
+        }
+    }
+
+    fn hold_reasons(&self, agent: &AgentName, application: &Object) -> Vec<String> {
+        let facts = self.hold_facts(agent, application);
+        hold_reasons::of(application, &facts, || self.project(project_of(application)), clock::now())
     }
 
     pub(crate) fn holds(&self) -> &dyn Holds {
@@ -163,7 +199,9 @@ impl Inventory {
     /// Returns a view of the Applications and their agents, for other features.
     pub(crate) fn applications(self: &Arc<Self>) -> Arc<AgentApplications> {
         let inventory = Arc::clone(self);
+        let for_reasons = Arc::clone(self);
         Arc::new(AgentApplications {
+            hold_reasons: Box::new(move |agent, application| for_reasons.hold_reasons(agent, application)),
             mapping: self.mapping.clone(),
             store: self.stores.applications().clone(),
             is_mirror: Box::new(move |application| inventory.is_mirror(Kind::Application, application)),

@@ -3,40 +3,15 @@
 //! The control plane owns spec and metadata, the cluster owns the status and the finalizers of hooks. An event for another
 //! UID than the Application's changes nothing.
 
-use jiff::Timestamp;
 use serde_json::json;
 use tiphys_model::Object;
-use tiphys_model::argocd::{
-    self, AGENT_ERROR, Application, Condition, HealthStatus, Operation, OperationPhase, annotation, field,
-};
+use tiphys_model::argocd::{Application, Operation, OperationPhase, annotation, field};
 use tiphys_model::object::ObjectExt as _;
-use tiphys_rules::sync::operations::{self, Requested};
+use tiphys_rules::sync::operations::{self, Requested, waiting};
 use tiphys_rules::sync::ownership::Decision;
 use tiphys_rules::sync::{annotations, finalizers};
 
 use crate::earlier_releases;
-
-/// The type of the condition of an Application whose cluster cannot be reached.
-pub(crate) const UNREACHABLE: &str = argocd::CLUSTER_UNREACHABLE;
-/// The type of the condition of an Application whose cluster is reachable, but whose application controller does not work.
-pub(crate) const STALLED: &str = argocd::CONTROLLER_STALLED;
-/// The type of the condition that says that the cluster still owes a refresh. Until it has done that, its statuses may
-/// be about an older commit.
-pub(crate) const REFRESH_PENDING: &str = "RefreshPending";
-
-/// Returns true for the conditions that mark an outage of the cluster.
-pub(crate) fn is_mark(condition: Condition<'_>) -> bool {
-    matches!(condition.kind(), UNREACHABLE | STALLED | REFRESH_PENDING)
-}
-
-/// Returns true if the ApplicationSet controller has requested a sync of an Application that has the mark of an outage. It takes
-/// the mark's missing revision for a change, so such a request gets no ID and is never sent. If a commit does wait, the
-/// controller requests the sync again when it sees the cluster's revision.
-pub(crate) fn is_sync_caused_by_mark(application: &Object) -> bool {
-    let application = Application::of(application);
-    application.operation().is_some_and(Operation::is_progressive_sync)
-        && application.conditions().any(is_mark)
-}
 
 /// Returns the write that replaces an Application's status with that of its copy on the cluster. Nothing is written if the
 /// Application is gone, or `incoming` is the copy of another UID.
@@ -66,7 +41,8 @@ pub(crate) fn take_status(existing: Option<&Object>, incoming: &Object, may_be_o
 ///
 /// The ApplicationSet controller requests syncs until one has started in a later second than the step, and relies on the change
 /// of the phase to look again after each. It ignores a state that appears, and a request that goes. So the step would stay
-/// `Pending` if the agent has merged the running status into a later one, or if the request has outlasted the sync.
+/// `Pending` if the agent has merged the running status into a later one, or if the request has outlasted the sync
+/// (`shouldRequeueForApplication` and `UpdateApplicationSetApplicationStatus`, Argo CD 3.4 to 3.6).
 pub(crate) fn show_running_first(existing: Option<&Object>, decision: &Decision) -> Option<Decision> {
     let (Some(existing), Decision::Replace(next)) = (existing, decision) else { return None };
     let ended = Application::of(next);
@@ -161,7 +137,7 @@ pub(crate) fn has_unreported_request(existing: Option<&Object>, reported: Option
     let Some(existing) = existing else { return false };
     let has_new_operation = match operations::requested(existing) {
         Requested::Nothing | Requested::Running => false,
-        Requested::WithoutId => !is_sync_caused_by_mark(existing),
+        Requested::WithoutId => !waiting::is_provoked(existing),
         named @ Requested::WithId(_) => {
             reported.is_none_or(|reported| operations::requested(reported) != named)
         }
@@ -184,29 +160,19 @@ pub(crate) fn finish_deletion(existing: Option<&Object>, incoming: &Object) -> D
     replace_if_changed(existing, next)
 }
 
-/// Returns the write that shows an Application as degraded, with a condition that has the agent's error `message`.
-pub(crate) fn set_failure(existing: Option<&Object>, message: &str, now: Timestamp) -> Decision {
-    let Some(existing) = existing else { return Decision::Nothing };
-    let present = || Application::of(existing).conditions();
-    let is_shown =
-        present().any(|condition| condition.kind() == AGENT_ERROR && condition.message() == message);
-    if is_shown && !present().any(is_mark) {
-        return Decision::Nothing;
+/// Adds the cluster's operation to the update of an autonomous agent's copy that has none. In a write of its own, it would come
+/// too late for `argocd app sync`; see [`operations::copy_running_operation`].
+pub(crate) fn add_running_operation(decision: &mut Decision, incoming: &Object) {
+    if let Decision::Replace(next) = decision
+        && Application::of(incoming).has_operation()
+        && !Application::of(next).has_operation()
+    {
+        operations::copy_running_operation(next, incoming, true);
     }
-
-    // The mark of an outage is removed too: the agent is back, but without a copy it sends no status that would end it.
-    let is_replaced = |condition: Condition<'_>| condition.kind() == AGENT_ERROR || is_mark(condition);
-    let failure = argocd::condition(AGENT_ERROR, message, now);
-    let mut next = existing.clone();
-    next.edit_status(|status| {
-        argocd::replace_conditions(status, is_replaced, Some(failure));
-        status[field::HEALTH] = json!({"status": HealthStatus::Degraded});
-    });
-    replace_if_changed(existing, next)
 }
 
 /// Returns true if `copy` names the UID of `original` as its source.
-fn is_copy_of(copy: &Object, original: &Object) -> bool {
+pub(crate) fn is_copy_of(copy: &Object, original: &Object) -> bool {
     copy.source_uid().is_some_and(|uid| uid.0 == original.uid())
 }
 
@@ -418,9 +384,9 @@ mod tests {
             }))
         };
         for (user, condition, is_awaited) in [
-            ("applicationset-controller", REFRESH_PENDING, false),
+            ("applicationset-controller", "RefreshPending", false),
             ("applicationset-controller", "SyncError", true),
-            ("ann", REFRESH_PENDING, true),
+            ("ann", "RefreshPending", true),
         ] {
             let existing = requested(user, condition);
             assert_eq!(
@@ -454,14 +420,5 @@ mod tests {
         assert_eq!(finish_deletion(Some(&deleting), &copy("u0", Value::Null)), Decision::Nothing);
         let next = replaced(finish_deletion(Some(&deleting), &copy("u1", Value::Null)));
         assert_eq!(next.metadata.finalizers, None);
-    }
-
-    #[test]
-    fn repeated_failure_is_one_condition() {
-        let next = replaced(set_failure(Some(&original()), "no", Timestamp::UNIX_EPOCH));
-        assert_eq!(next.at(&["status", "conditions"]).unwrap()[0]["message"], "no");
-        assert_eq!(set_failure(Some(&next), "no", Timestamp::MAX), Decision::Nothing);
-        let again = replaced(set_failure(Some(&next), "still no", Timestamp::MAX));
-        assert_eq!(again.at(&["status", "conditions"]).unwrap().as_array().unwrap().len(), 1);
     }
 }

@@ -2,27 +2,27 @@
 //!
 //! The principal writes what Argo CD's application controller would: that the state is unknown, and why. The copy and the
 //! workload stay where they are until the destination leads to another cluster. Argo CD ends the deletion of such an
-//! Application without touching its workload, and so does the principal.
+//! Application without touching its workload, and so does the principal (`refreshAppConditions` and
+//! `finalizeApplicationDeletion`, Argo CD 3.4 to 3.6).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tiphys_core::process::clock;
 use tiphys_core::process::options::without_credentials;
-use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::informer::Change;
-use tiphys_kube::write_result::WriteResult;
-use tiphys_model::argocd::{Application, Condition, HealthStatus, SyncStatus, field};
+use tiphys_model::argocd::overlay::split;
+use tiphys_model::argocd::{Application, INVALID_SPEC};
 use tiphys_model::cluster_claims::ClusterClaims;
 use tiphys_model::object::ObjectExt as _;
-use tiphys_model::{AgentName, Kind, Object, ResourceKey, argocd};
+use tiphys_model::timing::FLEET_RECONNECT_TIME;
+use tiphys_model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_rules::sync::ownership::Decision;
 use tiphys_rules::sync::resync::digest::{self, Scope};
 use tiphys_rules::sync::resync::tree::Leaf;
-use tiphys_rules::sync::{finalizers, operations};
 use tiphys_sync::session::features::Feature;
 use tokio_util::sync::CancellationToken;
 
@@ -32,39 +32,42 @@ use crate::fleet::sessions::{Agent, SessionHandle};
 use crate::routing::cluster_references::ClusterNames;
 use crate::routing::clusters::Destination;
 use crate::routing::mapping::{cluster_text_of, is_copy_of_agents, named};
+use crate::routing::status_queue::Urgency;
 use crate::sync::deletion::ledger::DeletionLedger;
 use crate::sync::spec::inventory::Inventory;
-use crate::sync::status::apply::replace_if_changed;
+use crate::sync::status::substitute::{is_marked, without_agent};
 
-/// The type of the condition with which Argo CD reports an invalid destination.
-const INVALID_SPEC: &str = "InvalidSpecError";
-/// How many statuses are written at the same time.
-const WORKERS: usize = 8;
-/// The delay before a failed write of a status is repeated.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The delay between the start and the check of all Applications' destinations. With destination-based mapping, an agent that has
-/// neither a cluster Secret nor an entry in the registry must connect within it, or its Applications are shown as invalid.
-const FIRST_CHECK_DELAY: Duration = Duration::from_secs(10);
-
-/// The component that notices changed destinations, and writes the status of Applications that have no agent.
+/// The component that notices changed destinations, and has the status of Applications without an agent reset.
 #[derive(Debug)]
 pub(crate) struct Destinations {
     inventory: Arc<Inventory>,
     ledger: Arc<DeletionLedger>,
     pub(crate) registry: Arc<AgentRegistry>,
-    queue: WorkQueue<ResourceKey, Unrouted>,
+    /// The resets that the status writer has yet to make.
+    resets: Mutex<BTreeMap<ResourceKey, Unrouted>>,
     /// Whether the cluster Secrets and the names of all known agents have been read. Until then, the destination of a changed
     /// Application is not checked, although a move to another agent is remembered.
     is_ready: AtomicBool,
 }
 
 /// An Application whose status has to be reset, because no agent reports it.
-#[derive(Clone, Debug)]
-struct Unrouted {
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Unrouted {
     /// The state in which the Application was found to have no agent.
     seen: Arc<Object>,
     /// Why its destination leads nowhere, or `None` if it has just moved to another agent.
     why: Option<String>,
+}
+
+impl Unrouted {
+    pub(crate) fn why(&self) -> Option<&str> {
+        self.why.as_deref()
+    }
+
+    /// Returns false if somebody has changed the destination meanwhile, or an agent has reported a status.
+    pub(crate) fn applies_to(&self, stored: &Object) -> bool {
+        named(stored) == named(&self.seen) && split(stored).0 == split(&self.seen).0
+    }
 }
 
 #[tonic::async_trait]
@@ -74,7 +77,7 @@ impl Component for Destinations {
     }
 
     async fn run(&self, cancel: CancellationToken) {
-        self.write_statuses(cancel).await;
+        cancel.run_until_cancelled(self.check_all()).await;
     }
 
     /// Remembers that users have moved an Application to another agent, and checks its destination.
@@ -127,7 +130,7 @@ impl Destinations {
         ledger: Arc<DeletionLedger>,
         registry: Arc<AgentRegistry>,
     ) -> Self {
-        Self { inventory, ledger, registry, queue: WorkQueue::default(), is_ready: AtomicBool::default() }
+        Self { inventory, ledger, registry, resets: Mutex::default(), is_ready: AtomicBool::default() }
     }
 
     /// Returns where an Application is deployed. With destination-based mapping, a name that belongs to no known agent
@@ -230,11 +233,9 @@ impl Destinations {
             Destination::Nowhere(why) => {
                 // After a restart, an argocd-agent without a cluster Secret is unknown until it connects. So a deletion is
                 // ended only if the Application has no agent at all, or was found invalid before.
-                let must_end_deletion = new.is_deleting() && (after.is_none() || is_marked(new));
-                if is_new_destination
-                    || must_end_deletion
-                    || (is_marked(new) && operations::is_requested(new))
-                {
+                let was_invalid = || is_marked(new) || self.why_unrouted(new).is_some();
+                let must_end_deletion = new.is_deleting() && (after.is_none() || was_invalid());
+                if is_new_destination || must_end_deletion {
                     self.report_unrouted(new, Some(why));
                 }
             }
@@ -308,33 +309,25 @@ impl Destinations {
     fn report_unrouted(&self, application: &Arc<Object>, why: Option<String>) {
         // The reason may quote a URL, and is shown in the log and in an Event.
         let why = why.map(|why| without_credentials(&why));
-        if self.decide_about_unrouted(application, why.as_deref(), Timestamp::UNIX_EPOCH) != Decision::Nothing
-        {
-            self.queue
-                .enqueue(application.key(Kind::Application), Unrouted { seen: Arc::clone(application), why });
+        if without_agent(application, why.as_deref(), Timestamp::UNIX_EPOCH) != Decision::Nothing {
+            let key = application.key(Kind::Application);
+            self.resets.lock().insert(key.clone(), Unrouted { seen: Arc::clone(application), why });
+            self.inventory.status_queue().push(key, Urgency::Now);
         }
     }
 
-    /// Returns the next write for an Application without an agent: first that of [`without_agent`], then the failure of a
-    /// sync that waits. Otherwise that sync would start at some time after the destination is corrected.
-    fn decide_about_unrouted(&self, existing: &Object, why: Option<&str>, now: Timestamp) -> Decision {
-        let is_waiting = operations::is_requested(existing) && !operations::is_running(existing);
-        let decision = without_agent(existing, why, now);
-        if decision == Decision::Nothing
-            && is_waiting
-            && let Some(why) = why
-            && let Some(operation) = Application::of(existing).operation()
-            && self.leads_nowhere(existing)
-        {
-            let mut next = existing.clone();
-            next.set_field(field::OPERATION, None);
-            return operations::fail_operation(&next, operation.json(), None, why, now);
-        }
-        decision
+    /// Returns why an Application's destination leads nowhere, once its status says so.
+    pub(crate) fn why_unrouted(&self, application: &Object) -> Option<String> {
+        let Destination::Nowhere(why) = self.destination(application) else { return None };
+        let is_original = !self.inventory.is_mirror(Kind::Application, application);
+        let why = without_credentials(&why);
+        let is_shown =
+            Application::of(application).condition(INVALID_SPEC).is_some_and(|it| it.message() == why);
+        (is_original && self.leads_nowhere(application) && is_shown).then_some(why)
     }
 
-    /// Checks all Applications after the start, and writes the statuses of queued ones, until cancelled.
-    async fn write_statuses(&self, cancel: CancellationToken) {
+    /// Checks all Applications after the start.
+    async fn check_all(&self) {
         self.is_ready.store(true, Ordering::Relaxed);
         // An earlier process may have had another mapping, or may have ended before it finished a deletion.
         for application in self.inventory.application_store().all() {
@@ -345,138 +338,31 @@ impl Destinations {
             }
         }
         // The others wait, because an argocd-agent without a cluster Secret is unknown until it connects.
-        let report_others = async {
-            tokio::time::sleep(FIRST_CHECK_DELAY).await;
-            for application in self.inventory.application_store().all() {
-                self.report_invalid(&application);
-            }
-        };
-        let work = |key: ResourceKey, unrouted: Unrouted| self.write_status(key, unrouted);
-        tokio::join!(
-            cancel.run_until_cancelled(report_others),
-            self.queue.run(WORKERS, RETRY_DELAY, cancel.clone(), work)
-        );
-    }
-
-    /// Resets the status of one Application without an agent, or ends its deletion or its waiting sync. Writes nothing if
-    /// its destination or status has changed since it was queued. Returns false if the write has to be repeated.
-    async fn write_status(&self, key: ResourceKey, Unrouted { seen, why }: Unrouted) -> bool {
-        let decide = |existing: Option<&Object>| match existing {
-            Some(existing) if named(existing) == named(&seen) && existing.status == seen.status => {
-                self.decide_about_unrouted(existing, why.as_deref(), clock::now())
-            }
-            // Somebody has changed the destination meanwhile, or an agent has reported a status.
-            _ => Decision::Nothing,
-        };
-        // The store is left unchanged, so that the watch reports the write: a deletion may have to be finished after it.
-        let written = match self.inventory.reconciler().apply_unrecorded(&key, decide).await {
-            Ok(written) => written,
-            Err(error) => {
-                tracing::warn!(%key, %error, "cannot write the status of an application without an agent; retrying");
-                return false;
-            }
-        };
-
-        if written != WriteResult::Unchanged
-            && let Some(why) = why
-        {
-            if seen.is_deleting() {
-                tracing::info!(%key, "the deletion of an application without a workload has ended");
-            } else {
-                tracing::warn!(%key, why, "an application has no valid destination; its copy and its workload are kept");
-                self.inventory.agents().event_recorder.leads_nowhere(&seen, &why);
-            }
-        }
-        true
-    }
-}
-
-/// Returns true if an agent has reported a status, so that the Application may have a workload.
-fn has_status(application: &Object) -> bool {
-    // This parses only one small part, and the view would parse all of `sync`.
-    application.parse_status(&[field::SYNC, field::COMPARED_TO]).is_some()
-}
-
-/// Returns true if the Application's status says that its destination is invalid, and no agent has reported one since.
-fn is_marked(application: &Object) -> bool {
-    !has_status(application) && invalid_spec(application).is_some()
-}
-
-fn invalid_spec(application: &Object) -> Option<Condition<'_>> {
-    Application::of(application).condition(INVALID_SPEC)
-}
-
-/// Returns the write that shows an Application's health and sync status as unknown. History and last operation stay.
-///
-/// `why` is the reason if the destination is invalid, and becomes the only condition. If such an Application is being
-/// deleted and has no status from an agent, the write removes Argo CD's finalizers instead.
-fn without_agent(existing: &Object, why: Option<&str>, now: Timestamp) -> Decision {
-    let mut next = existing.clone();
-    if existing.is_deleting() && !has_status(existing) && why.is_some() {
-        finalizers::retain(&mut next, |finalizer| !finalizers::is_argocd_finalizer(finalizer));
-        return replace_if_changed(existing, next);
-    }
-
-    // An unchanged condition keeps its time.
-    let condition = why.map(|why| match invalid_spec(existing) {
-        Some(known) if known.message() == why => known.json().clone(),
-        _ => argocd::condition(INVALID_SPEC, why, now),
-    });
-    next.edit_status(|status| {
-        argocd::replace_conditions(status, |_| true, condition);
-        status[field::SYNC] = json!({"status": SyncStatus::Unknown});
-        status[field::HEALTH] = json!({"status": HealthStatus::Unknown});
-    });
-    replace_if_changed(existing, next)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn application(deleting: bool) -> Object {
-        let mut value = json!({
-            "metadata": {"name": "a", "namespace": "team", "uid": "u", "finalizers": ["resources-finalizer.argocd.argoproj.io", "x/y"]},
-            "spec": {"destination": {"name": "egde"}},
-            "status": {"sync": {"status": "Synced", "comparedTo": {}}, "health": {"status": "Healthy"}, "history": [{"id": 3}]},
-        });
-        if deleting {
-            value["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
-        }
-        serde_json::from_value(value).unwrap()
-    }
-
-    fn replaced(decision: Decision) -> Object {
-        match decision {
-            Decision::Replace(object) => *object,
-            other => panic!("expected a replacement, got {other:?}"),
+        tokio::time::sleep(FLEET_RECONNECT_TIME).await;
+        for application in self.inventory.application_store().all() {
+            self.report_invalid(&application);
         }
     }
 
-    #[test]
-    fn invalid_destination_gets_one_condition() {
-        let shown = replaced(without_agent(&application(false), Some("no cluster"), Timestamp::UNIX_EPOCH));
-        let status = json!({
-            "sync": {"status": "Unknown"}, "health": {"status": "Unknown"}, "history": [{"id": 3}],
-            "conditions": [{"type": "InvalidSpecError", "message": "no cluster", "lastTransitionTime": "1970-01-01T00:00:00Z"}],
-        });
-        assert_eq!(shown.field("status"), Some(&status));
-        assert_eq!(without_agent(&shown, Some("no cluster"), Timestamp::MAX), Decision::Nothing);
+    pub(crate) fn pending_reset(&self, key: &ResourceKey) -> Option<Unrouted> {
+        self.resets.lock().get(key).cloned()
     }
 
-    #[test]
-    fn deletion_without_destination_ends() {
-        let shown = replaced(without_agent(&application(true), Some("no cluster"), Timestamp::UNIX_EPOCH));
-        assert_eq!(shown.metadata.finalizers.as_ref().map(Vec::len), Some(2));
-        let ended = replaced(without_agent(&shown, Some("no cluster"), Timestamp::UNIX_EPOCH));
-        assert_eq!(ended.metadata.finalizers, Some(vec!["x/y".to_owned()]));
-    }
+    /// Forgets a reset that the status writer has made or found outdated, and has the Application's requests answered.
+    pub(crate) fn finish_reset(&self, key: &ResourceKey, reset: &Unrouted, is_written: bool) {
+        let mut resets = self.resets.lock();
+        if resets.get(key) == Some(reset) {
+            resets.remove(key);
+        }
+        drop(resets);
+        self.inventory.status_queue().push(key.clone(), Urgency::of(&reset.seen));
 
-    #[test]
-    fn moved_application_keeps_only_its_history() {
-        let moved = replaced(without_agent(&application(false), None, Timestamp::UNIX_EPOCH));
-        let status =
-            json!({"sync": {"status": "Unknown"}, "health": {"status": "Unknown"}, "history": [{"id": 3}]});
-        assert_eq!(moved.field("status"), Some(&status));
+        let Some(why) = reset.why().filter(|_| is_written) else { return };
+        if reset.seen.is_deleting() {
+            tracing::info!(%key, "the deletion of an application without a workload has ended");
+        } else {
+            tracing::warn!(%key, why, "an application has no valid destination; its copy and its workload are kept");
+            self.inventory.agents().event_recorder.leads_nowhere(&reset.seen, why);
+        }
     }
 }

@@ -7,24 +7,26 @@
 //! the agent keeps the Application, and the Application gets a condition. The two controllers write statuses of the same form,
 //! and only the API server's `managedFields` tell who wrote one.
 
-use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use kube::api::ObjectMeta;
+use parking_lot::Mutex;
 use tiphys_core::process::clock;
 use tiphys_core::process::work_queue::{Progress, WorkQueue};
 use tiphys_kube::informer::Change;
 use tiphys_kube::kinds;
-use tiphys_model::argocd::{self, Application, Condition, DUPLICATE_CONTROLLER};
+use tiphys_model::argocd::Application;
+use tiphys_model::argocd::overlay::{Notice, NoticeText, split};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Kind, Object, ResourceKey};
-use tiphys_rules::sync::ownership::Decision;
 use tokio_util::sync::CancellationToken;
 
 use crate::component::{Component, ResourceChange};
-use crate::routing::mapping::{Mapping, named};
+use crate::routing::mapping::Mapping;
+use crate::routing::status_queue::Urgency;
 use crate::sync::spec::inventory::Inventory;
 
 /// The name under which the API server records the writes of Argo CD's application controller.
@@ -37,51 +39,39 @@ const WORKERS: usize = 4;
 /// The delay before a failed check is first repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Why the condition of an Application could not be updated.
-#[derive(Debug, thiserror::Error)]
-enum UpdateError {
-    #[error(transparent)]
-    ReadManagers(#[from] kube::Error),
-    #[error(transparent)]
-    WriteCondition(#[from] tiphys_sync::backend::Error),
-}
-
-/// The component that adds the condition when the control plane's controller has written an agent's Application, and removes
-/// it when users have corrected the destination. A controller can be quiet for any time, so its silence ends nothing.
+/// The component that notices when the control plane's controller has written an agent's Application. The notice stays until
+/// users have corrected the destination. A controller can be quiet for any time, so its silence ends nothing.
 pub(crate) struct DuplicateController {
     client: kube::Client,
     inventory: Arc<Inventory>,
     /// The Applications to check, each with the state that the watch has reported.
     queue: WorkQueue<ResourceKey, Arc<Object>>,
+    /// The notices that the watch has not shown yet.
+    found: Mutex<BTreeMap<ResourceKey, NoticeText>>,
 }
 
 #[tonic::async_trait]
 impl Component for DuplicateController {
     fn on_resource(&self, change: &ResourceChange<'_>) {
-        let ResourceChange {
-            kind: Kind::Application,
-            change: Change::Applied { old: Some(old), new },
-            is_mirror: false,
-        } = change
-        else {
-            return;
-        };
-        let needs_check = if self.inventory.mapping().is_for_direct_cluster(new) {
-            self.connected_owner(new).is_some() && !has_condition(new)
+        let ResourceChange { kind: Kind::Application, change, is_mirror: false } = change else { return };
+        let key = change.object().key(Kind::Application);
+        if let Change::Applied { old: Some(_), new } = change
+            && self.inventory.mapping().is_for_direct_cluster(new)
+            && self.connected_owner(new).is_some()
+            && !has_notice(new)
+        {
+            self.queue.enqueue(key, Arc::clone(new));
         } else {
-            named(old) != named(new) && has_condition(new)
-        };
-        if needs_check {
-            self.queue.enqueue(new.key(Kind::Application), Arc::clone(new));
+            self.found.lock().remove(&key);
         }
     }
 
     async fn run(&self, cancel: CancellationToken) {
         let work = |key: ResourceKey, seen: Arc<Object>| async move {
-            match self.update(&key, &seen).await {
+            match self.check(&key, &seen).await {
                 Ok(()) => Progress::Done,
                 Err(error) => {
-                    tracing::warn!(%key, %error, "cannot show whether two controllers handle an application; retrying");
+                    tracing::warn!(%key, %error, "cannot check whether two controllers handle an application; retrying");
                     Progress::Failed
                 }
             }
@@ -92,7 +82,7 @@ impl Component for DuplicateController {
 
 impl DuplicateController {
     pub(crate) fn new(client: kube::Client, inventory: Arc<Inventory>) -> Self {
-        Self { client, inventory, queue: WorkQueue::default() }
+        Self { client, inventory, queue: WorkQueue::default(), found: Mutex::default() }
     }
 
     /// Returns the managed agent of an Application if it is connected to this principal. Other principals must not check the
@@ -103,17 +93,19 @@ impl DuplicateController {
         is_connected.then_some(name)
     }
 
-    /// Removes the condition if the state `seen` has a correct destination. Otherwise adds it if a controller has written that
-    /// state.
-    async fn update(&self, key: &ResourceKey, seen: &Arc<Object>) -> Result<(), UpdateError> {
+    /// Returns the change to an Application's notice, or `None` if that stays as it is.
+    pub(crate) fn notice(&self, application: &Object) -> Option<(Notice, Option<NoticeText>)> {
+        if !self.inventory.mapping().is_for_direct_cluster(application) {
+            return Some((Notice::DuplicateController, None));
+        }
+        let found = self.found.lock().get(&application.key(Kind::Application)).cloned()?;
+        Some((Notice::DuplicateController, Some(found)))
+    }
+
+    /// Has the notice shown if a controller has written the state `seen`.
+    async fn check(&self, key: &ResourceKey, seen: &Arc<Object>) -> Result<(), kube::Error> {
         let mapping = self.inventory.mapping();
         let reconciler = self.inventory.reconciler();
-        if !mapping.is_for_direct_cluster(seen) {
-            // The watch reports this write, so the agent is asked for a status that replaces the other controller's.
-            reconciler.apply_unrecorded(key, |existing| remove_condition(mapping, existing)).await?;
-            return Ok(());
-        }
-
         let Some(agent) = self.connected_owner(seen) else { return Ok(()) };
         if !reconciler.is_written_elsewhere(key, seen).await {
             return Ok(());
@@ -128,7 +120,8 @@ impl DuplicateController {
 
         tracing::warn!(%key, %agent, "the control plane's application controller also handles an agent's application");
         let message = message(&agent, mapping.clusters.names(&agent).name());
-        reconciler.apply(key, |existing| add_condition(mapping, existing, &message, now)).await?;
+        self.found.lock().entry(key.clone()).or_insert(NoticeText { message, since: Some(now) });
+        self.inventory.status_queue().push(key.clone(), Urgency::Now);
         Ok(())
     }
 }
@@ -152,72 +145,21 @@ fn message(agent: &AgentName, cluster: &str) -> String {
     )
 }
 
-fn has_condition(application: &Object) -> bool {
-    Application::of(application).status().conditions().any(is_duplicate)
-}
-
-fn is_duplicate(condition: Condition<'_>) -> bool {
-    condition.kind() == DUPLICATE_CONTROLLER
-}
-
-/// Returns the Application's condition, or `None` if it has none or its destination has been corrected.
-fn valid_condition<'a>(mapping: &Mapping, application: &'a Object) -> Option<Condition<'a>> {
-    if !mapping.is_for_direct_cluster(application) {
-        return None;
-    }
-    Application::of(application).condition(DUPLICATE_CONTROLLER)
-}
-
-/// Returns the write that adds the condition, unless the Application has it or its destination has been corrected.
-fn add_condition(mapping: &Mapping, existing: Option<&Object>, message: &str, now: Timestamp) -> Decision {
-    let Some(existing) = existing else { return Decision::Nothing };
-    if !mapping.is_for_direct_cluster(existing) || has_condition(existing) {
-        return Decision::Nothing;
-    }
-    let mut next = existing.clone();
-    argocd::add_condition(&mut next, argocd::condition(DUPLICATE_CONTROLLER, message, now));
-    Decision::Replace(Box::new(next))
-}
-
-/// Returns the write that removes the condition from an Application whose destination has been corrected.
-fn remove_condition(mapping: &Mapping, existing: Option<&Object>) -> Decision {
-    let Some(existing) = existing else { return Decision::Nothing };
-    if mapping.is_for_direct_cluster(existing) || !has_condition(existing) {
-        return Decision::Nothing;
-    }
-    let mut next = existing.clone();
-    next.edit_status(|status| argocd::replace_conditions(status, is_duplicate, None));
-    Decision::Replace(Box::new(next))
-}
-
-/// Returns the agent's copy `incoming` with the condition of its original, so that its status does not remove that. The
-/// control plane's controller keeps the condition by itself, as it keeps all whose type it does not know.
-pub(crate) fn keep_condition<'a>(
-    mapping: &Mapping,
-    original: Option<&Object>,
-    incoming: &'a Object,
-) -> Cow<'a, Object> {
-    let mut incoming = Cow::Borrowed(incoming);
-    // During an outage, `incoming` has been given the original's status, and so has the condition already.
-    if let Some(condition) = original.and_then(|original| valid_condition(mapping, original))
-        && !has_condition(&incoming)
-    {
-        argocd::add_condition(incoming.to_mut(), condition.json().clone());
-    }
-    incoming
+fn has_notice(application: &Object) -> bool {
+    split(application).1.notices.contains_key(&Notice::DuplicateController)
 }
 
 /// Returns true if the control plane's controller replaces each status from the agent at once, so that restoring it would never
 /// end. It does so if the destination has a name, because the agent's copy was compared with a URL.
 pub(crate) fn is_status_always_replaced(mapping: &Mapping, application: &Object) -> bool {
     let has_name = !Application::of(application).spec().destination().name().is_empty();
-    has_name && valid_condition(mapping, application).is_some()
+    has_name && mapping.is_for_direct_cluster(application) && has_notice(application)
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use tiphys_model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER};
+    use tiphys_model::argocd::{self, DUPLICATE_CONTROLLER, IN_CLUSTER, IN_CLUSTER_SERVER};
 
     use super::*;
 
@@ -252,32 +194,6 @@ mod tests {
             let metadata: ObjectMeta = serde_json::from_value(json!({"managedFields": [entry]})).unwrap();
             assert_eq!(has_recent_controller_status(&metadata, NOW), expected, "{manager} {fields} {age}");
         }
-    }
-
-    #[test]
-    fn condition_stays_while_destination_is_in_cluster() {
-        let mapping = Mapping::for_tests();
-        for destination in [json!({"name": IN_CLUSTER}), json!({"server": IN_CLUSTER_SERVER})] {
-            let plain = application(&destination);
-            let shown = with_condition(&destination);
-            let added = add_condition(&mapping, Some(&plain), "twice", NOW);
-            assert_eq!(added, Decision::Replace(Box::new(shown.clone())));
-            assert_eq!(add_condition(&mapping, Some(&shown), "twice", Timestamp::MAX), Decision::Nothing);
-            assert_eq!(remove_condition(&mapping, Some(&shown)), Decision::Nothing);
-            assert_eq!(*keep_condition(&mapping, Some(&shown), &plain), shown);
-            assert_eq!(*keep_condition(&mapping, Some(&shown), &shown), shown);
-            assert_eq!(*keep_condition(&mapping, Some(&plain), &plain), plain);
-        }
-    }
-
-    #[test]
-    fn condition_ends_with_corrected_destination() {
-        let mapping = Mapping::for_tests();
-        let plain = application(&json!({"name": "edge"}));
-        let shown = with_condition(&json!({"name": "edge"}));
-        assert_eq!(add_condition(&mapping, Some(&plain), "twice", NOW), Decision::Nothing);
-        assert_eq!(*keep_condition(&mapping, Some(&shown), &plain), plain);
-        assert_eq!(remove_condition(&mapping, Some(&shown)), Decision::Replace(Box::new(plain)));
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tiphys_kube::informer::Change;
 use tiphys_model::argocd::annotation;
+use tiphys_model::argocd::overlay::split;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Kind, Object, ResourceKey};
 use tiphys_rules::sync::finalizers;
@@ -29,11 +30,11 @@ pub(crate) struct QuietStatuses {
 
 impl Component for QuietStatuses {
     fn on_resource(&self, change: &ResourceChange<'_>) {
-        if let ResourceChange { kind: Kind::Application, change: Change::Deleted(last), .. } = change
-            && let Some(filter) = &self.filter
-        {
+        if let ResourceChange { kind: Kind::Application, change: Change::Deleted(last), .. } = change {
             let key = last.key(Kind::Application);
-            filter.forget(&key);
+            if let Some(filter) = &self.filter {
+                filter.forget(&key);
+            }
             self.unwritten.remove(&key);
         }
     }
@@ -54,19 +55,18 @@ impl QuietStatuses {
         &self,
         features: &Features,
         key: &ResourceKey,
-        mut incoming: Cow<'a, Object>,
+        incoming: &'a Object,
     ) -> Cow<'a, Object> {
-        let Some(original) = self.stored_if_sufficient(features, key, &incoming) else {
-            self.count_hooks_as_shown(features, key, &incoming);
-            return incoming;
+        let Some(original) = self.stored_if_sufficient(features, key, incoming) else {
+            self.count_hooks_as_shown(features, key, incoming);
+            return Cow::Borrowed(incoming);
         };
         if features.has(Feature::Resync) {
             let stored = self.inventory.status_digest(StatusForm::Exact, &original);
-            let reported = digest::digest(Kind::Application, Scope::Status, &incoming);
+            let reported = digest::digest(Kind::Application, Scope::Status, incoming);
             self.unwritten.insert(key.clone(), Unwritten { stored, reported });
         }
-        incoming.to_mut().status.clone_from(&original.status);
-        incoming
+        Cow::Owned(split(&original).0.on(incoming))
     }
 
     /// Lets a resync count the hook finalizers of `copy` as shown if its original is being deleted. Such an original keeps the
@@ -89,6 +89,9 @@ impl QuietStatuses {
     pub(crate) fn filter_copy(&self, features: &Features, original: &Object, copy: Object) -> Object {
         let key = copy.key(Kind::Application);
         let Some(shown) = self.stored_if_sufficient(features, &key, &copy) else { return copy };
+        if split(&shown).1 != split(&copy).1 {
+            return copy;
+        }
         let mut kept = copy.clone();
         kept.status.clone_from(&shown.status);
         kept.annotate(annotation::CHECKSUMS, shown.annotation(annotation::CHECKSUMS).unwrap_or_default());
@@ -118,6 +121,13 @@ impl QuietStatuses {
         }
         let stored = self.inventory.application_store().get(key)?;
         filter.assume_compared(key, incoming);
-        filter.holds_back(key, &stored, incoming).then_some(stored)
+        let (reported, overlay) = split(&stored);
+        let is_sufficient = if overlay.is_empty() {
+            filter.holds_back(key, &stored, incoming)
+        } else {
+            !overlay.covers_report()
+                && filter.holds_back(key, &reported.on(&stored), &split(incoming).0.on(incoming))
+        };
+        is_sufficient.then_some(stored)
     }
 }

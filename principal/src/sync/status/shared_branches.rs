@@ -1,24 +1,20 @@
 //! Warns if the source hydrators of several clusters write to one branch.
 //!
 //! Argo CD notes in Git that a branch has a commit's manifests. The hydrator that comes second then writes nothing, and its cluster
-//! stays at an older commit while it reports `Synced`.
+//! stays at an older commit while it reports `Synced` (`IsHydrated`, Argo CD 3.4 to 3.6).
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde_json::json;
-use tiphys_model::argocd::{self, HydratedBranch};
+use tiphys_model::argocd::HydratedBranch;
 use tiphys_model::{AgentName, Object};
 use tokio::time::Instant;
 
 use crate::fleet::registry::AgentRegistry;
 use crate::sync::spec::inventory::Inventory;
 
-/// The type of the condition that warns of a shared branch.
-const CONDITION: &str = "SharedHydratorBranchWarning";
 /// How long the result of a search through all Applications is used, before the next status starts a new search.
 const MAX_AGE: Duration = Duration::from_secs(10);
 
@@ -39,18 +35,15 @@ impl SharedBranches {
         Self { inventory, registry, writers: Mutex::default() }
     }
 
-    /// Adds a warning to an Application from this agent if another agent's cluster hydrates to the same branch.
-    pub(crate) fn add_condition(&self, agent: &AgentName, incoming: &mut Cow<'_, Object>) {
-        let Some(branch) = HydratedBranch::of(incoming) else { return };
-        let other = self.add_writer(&branch, agent);
-        if let Some(other) = other {
-            let message = format!(
-                "the cluster of agent {other} also hydrates to branch {}, so each commit reaches only one of the clusters: give \
-                 each cluster a branch of its own",
-                branch.name
-            );
-            argocd::add_condition(incoming.to_mut(), json!({"type": CONDITION, "message": message}));
-        }
+    /// Returns the warning for an Application from this agent, if another agent's cluster hydrates to the same branch.
+    pub(crate) fn warning(&self, agent: &AgentName, incoming: &Object) -> Option<String> {
+        let branch = HydratedBranch::of(incoming)?;
+        let other = self.add_writer(&branch, agent)?;
+        Some(format!(
+            "the cluster of agent {other} also hydrates to branch {}, so each commit reaches only one of the clusters: give \
+             each cluster a branch of its own",
+            branch.name
+        ))
     }
 
     /// Notes that this agent's cluster writes to a branch. Returns another agent whose cluster does, if there is one.

@@ -1,5 +1,5 @@
 //! Lets a resync count the statuses that the principal has received, and has not written on purpose: those that have only new
-//! times, and deferred ones. Their agents would otherwise send them again at each resync.
+//! times, deferred ones, and those that stay `Unknown`. Their agents would otherwise send them again at each resync.
 
 use std::collections::HashMap;
 

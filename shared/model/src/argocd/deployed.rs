@@ -9,7 +9,6 @@ use serde_json::value::RawValue;
 use super::source::Revisions;
 use super::states::{OperationPhase, SyncStatus};
 use super::view::{text, time};
-use super::{AT_REVISION, LAST_KNOWN_STATE};
 use crate::text::{abridged, with_cause};
 
 /// The last sync that has changed an Application's revision or the parameters of its sources. A later sync of the same, such as
@@ -155,14 +154,6 @@ impl LastComparison<'_> {
     /// Returns the revision of each source.
     pub(super) fn revisions(&self) -> Vec<String> {
         Revisions::of_fields(&self.revision, &self.revisions).iter().map(str::to_owned).collect()
-    }
-
-    /// Restores the sync status and the revisions from the message of an outage's condition, which has replaced them.
-    pub(super) fn restore_last_known(&mut self, message: &str) {
-        let Some((_cause, state)) = message.rsplit_once(LAST_KNOWN_STATE) else { return };
-        let Some((statuses, revisions)) = state.split_once(AT_REVISION) else { return };
-        self.status = statuses.split(", ").next().into();
-        self.revisions = revisions.split(", ").collect();
     }
 
     /// Returns true if the cluster is in sync with other revisions or sources than those of `sync`.

@@ -1,9 +1,11 @@
 //! Views of a requested operation, and of the state that Argo CD reports for it.
 
 use jiff::Timestamp;
+use serde_json::{Value, json};
 
 use super::source::{Revisions, Sources};
 use super::states::OperationPhase;
+use super::status::time_text;
 use super::view::{list, object, text, time, view};
 
 /// The user name under which the ApplicationSet controller requests syncs.
@@ -166,4 +168,18 @@ impl<'a> SyncResult<'a> {
     pub fn sources(self) -> Sources<'a> {
         Sources::new(self.0)
     }
+}
+
+/// Returns the state of an operation that ends at `now` without having started.
+pub fn unstarted_state(operation: &Value, phase: &OperationPhase, message: &str, now: Timestamp) -> Value {
+    let time = time_text(now);
+    json!({
+        "operation": operation,
+        "phase": phase,
+        "message": message,
+        "startedAt": time,
+        "finishedAt": time,
+        // Without a result, Argo CD would start no automated sync after it (`alreadyAttemptedSync`, 3.4 to 3.6).
+        "syncResult": { "revision": "" },
+    })
 }

@@ -1,22 +1,31 @@
 //! The parts of an Application's status that lists of Applications show and search.
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::deployed::{Deployed, FailedSync, LastComparison, LastOperation, SyncRecord};
+use super::overlay::{Outage, split_status};
 use super::reason::reason_in_status;
 use super::states::{HealthStatus, SyncStatus};
 use super::status::Condition;
 use super::view::{list, text, texts, time};
-use super::{CHILD_WARNING, CLUSTER_UNREACHABLE, CONTROLLER_STALLED, STALE_WARNING};
+use super::{CHILD_WARNING, STALE_WARNING};
+use crate::packed_json::PackedJson;
+
+/// An Application that has not become `Healthy` within this time has a problem. Kubernetes gives a Deployment as long by default,
+/// but a StatefulSet or DaemonSet in a crash loop stays `Progressing` for ever (`getAppsv1StatefulSetHealth`, Argo CD 3.4 to 3.6).
+const PROGRESS_DEADLINE: SignedDuration = SignedDuration::from_mins(10);
 
 /// A summary of a status, which is read in one pass and stays in memory beside it. A search of 20,000 Applications would take
 /// seconds if it decompressed each status for each field.
 #[derive(Debug, Default)]
 pub struct Overview {
+    /// The sync status that users see. Like the health and the conditions, it includes the principal's overlay.
     pub sync: Option<SyncStatus>,
+    /// True if the cluster has last reported `Synced`, so that it runs the `revisions`.
+    pub runs_revisions: bool,
     pub health: Option<HealthStatus>,
     /// When the health has last changed.
     pub health_since: Option<Timestamp>,
@@ -37,6 +46,7 @@ pub struct Overview {
     /// The message of a sync that is still running.
     pub progress: Option<String>,
     conditions: Value,
+    outage: Option<Box<Outage>>,
 }
 
 /// The fields of a status from which an overview is made. Serde skips the others without building them.
@@ -58,16 +68,31 @@ struct Fields<'a> {
 }
 
 impl Overview {
-    /// Reads the text of a status. The overview is empty if the status has a form that the CRD of Applications refuses.
-    pub(super) fn read(status: &str) -> Self {
-        let fields: Fields<'_> = serde_json::from_str(status).unwrap_or_default();
-        let mut comparison = fields.sync.unwrap_or_default();
-        let sync = SyncStatus::read(&comparison.status);
-        if comparison.revisions().is_empty()
-            && let Some(outage) = find_outage(&fields.conditions)
-        {
-            comparison.restore_last_known(outage.message());
+    /// Reads a stored status. The facts about the cluster come from its report alone.
+    pub(super) fn read(status: &PackedJson) -> Self {
+        let shown = Self::of_text(&status.text());
+        let (reported, overlay) = split_status(Some(status));
+        if overlay.unknown.is_none() && overlay.hold.is_none() && overlay.sync.is_none() {
+            return shown;
         }
+        let report = reported.0.map(|report| Self::of_text(&report.text())).unwrap_or_default();
+        Self {
+            runs_revisions: report.runs_revisions,
+            revisions: report.revisions,
+            deployed: report.deployed,
+            failed_sync: if overlay.sync.is_some() { shown.failed_sync } else { report.failed_sync },
+            failed_step: report.failed_step,
+            progress: report.progress,
+            outage: overlay.outage().cloned().map(Box::new),
+            ..shown
+        }
+    }
+
+    /// The overview is empty if the status has a form that the CRD of Applications refuses.
+    fn of_text(status: &str) -> Self {
+        let fields: Fields<'_> = serde_json::from_str(status).unwrap_or_default();
+        let comparison = fields.sync.unwrap_or_default();
+        let sync = SyncStatus::read(&comparison.status);
         let operation =
             fields.operation_state.filter(|operation| operation.is_relevant(&comparison)).unwrap_or_default();
         let failed_sync = operation.failure();
@@ -76,6 +101,8 @@ impl Overview {
         let history = fields.history.unwrap_or_default();
         let deployed_targets = history.last().map(SyncRecord::targets).unwrap_or_default();
         let mut overview = Self {
+            runs_revisions: sync == Some(SyncStatus::Synced),
+            outage: None,
             sync,
             health: HealthStatus::read(&fields.health["status"]),
             health_since: time(&fields.health["lastTransitionTime"]),
@@ -108,12 +135,32 @@ impl Overview {
 
     /// Returns the first condition of this type.
     pub fn condition(&self, kind: &str) -> Option<Condition<'_>> {
-        find_condition(&self.conditions, kind)
+        self.conditions().find(|condition| condition.kind() == kind)
     }
 
-    /// Returns the condition that says that the Application's state is unknown, because its cluster is offline or stalled.
-    pub fn outage(&self) -> Option<Condition<'_>> {
-        find_outage(&self.conditions)
+    /// Returns the outage for which the Application's state is unknown.
+    pub fn outage(&self) -> Option<&Outage> {
+        self.outage.as_deref()
+    }
+
+    /// Returns the time from which it is a problem that the Application is still not `Healthy`. Returns `None` for a health that
+    /// is a problem at once, or never.
+    pub fn progress_deadline(&self) -> Option<Timestamp> {
+        match self.health.as_ref()? {
+            HealthStatus::Healthy
+            | HealthStatus::Suspended
+            | HealthStatus::Degraded
+            | HealthStatus::Missing => None,
+            HealthStatus::Unknown if self.problem_condition().is_some() => None,
+            HealthStatus::Progressing | HealthStatus::Unknown | HealthStatus::Other(_) => {
+                self.health_since?.checked_add(PROGRESS_DEADLINE).ok()
+            }
+        }
+    }
+
+    /// Returns true if the Application has one of the [`Self::problems`], or has missed its [`Self::progress_deadline`].
+    pub fn needs_attention(&self, now: Timestamp) -> bool {
+        !self.problems().is_empty() || self.progress_deadline().is_some_and(|deadline| deadline <= now)
     }
 
     /// Returns a word for each reason why the Application needs attention: it is out of sync, degraded or missing, has an error,
@@ -167,14 +214,6 @@ fn needs_reason(health: &HealthStatus) -> bool {
     }
 }
 
-fn find_condition<'a>(conditions: &'a Value, kind: &str) -> Option<Condition<'a>> {
-    list(conditions).iter().map(Condition::new).find(|condition| condition.kind() == kind)
-}
-
-fn find_outage(conditions: &Value) -> Option<Condition<'_>> {
-    find_condition(conditions, CLUSTER_UNREACHABLE).or_else(|| find_condition(conditions, CONTROLLER_STALLED))
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -182,11 +221,22 @@ mod tests {
     use super::*;
 
     fn overview(status: &Value) -> Overview {
-        Overview::read(&status.to_string())
+        Overview::read(&PackedJson::new(status))
     }
 
     fn at(minute: i64) -> Timestamp {
         Timestamp::from_second(60 * minute).unwrap()
+    }
+
+    #[test]
+    fn progressing_for_ten_minutes_needs_attention() {
+        for (health, second, expected) in
+            [("Progressing", 599, false), ("Progressing", 600, true), ("Suspended", 9000, false)]
+        {
+            let status = json!({"health": {"status": health, "lastTransitionTime": Timestamp::UNIX_EPOCH}});
+            let overview = Overview::read(&PackedJson::new(&status));
+            assert_eq!(overview.needs_attention(Timestamp::constant(second, 0)), expected, "{health}");
+        }
     }
 
     #[test]

@@ -114,6 +114,11 @@ impl<'a> SyncWindow<'a> {
         self.0["manualSync"] == true
     }
 
+    /// Returns true if an Application must match each of the window's lists that is not empty, and not just one.
+    pub fn needs_all_matches(self) -> bool {
+        self.0["andOperator"] == true
+    }
+
     /// Returns patterns for the names of the Applications that the window applies to.
     pub fn applications(self) -> impl Iterator<Item = &'a str> + Clone {
         texts(&self.0["applications"])

@@ -194,4 +194,7 @@ pub struct Details {
     /// Why the connected agent takes its cluster's application controller for stalled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stall: Option<String>,
+    /// By how many seconds the connected agent's clock is ahead of the principal's. It is absent if the two agree.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub clock_offset_seconds: Option<i64>,
 }

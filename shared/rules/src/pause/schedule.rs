@@ -6,6 +6,7 @@ use jiff::civil::{Date, DateTime};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
+use tiphys_model::argocd::SyncWindow;
 use tiphys_model::value;
 
 /// Maximum length of a scheduled pause, in seconds. Argo CD searches this far back for the start of a window.
@@ -66,6 +67,14 @@ impl Schedule {
         })
     }
 
+    pub(crate) fn of_window(window: SyncWindow<'_>) -> Self {
+        Self {
+            schedule: window.schedule().to_owned(),
+            duration: window.duration().to_owned(),
+            time_zone: window.time_zone().to_owned(),
+        }
+    }
+
     /// Returns the length of each pause as users would write it, such as `1h30m` for `90m`.
     pub fn length(&self) -> String {
         match self.duration.strip_suffix('m').and_then(|minutes| minutes.parse::<u64>().ok()) {
@@ -79,7 +88,7 @@ impl Schedule {
     ///
     /// This decides exactly as Argo CD does for a sync window, so that both hold at the same time. Argo CD adds the zone's
     /// present offset to all times, which moves a window that contains a change to or from summer time.
-    pub(super) fn is_active(&self, now: Timestamp) -> bool {
+    pub(crate) fn is_active(&self, now: Timestamp) -> bool {
         let Ok(starts) = Starts::parse(&self.schedule) else { return false };
         let Ok(duration) = value::go_duration(&self.duration) else { return false };
         let Some(zone) = zone(&self.time_zone) else { return false };

@@ -97,17 +97,12 @@ pub fn pauses_in_windows<'a>(projects: impl IntoIterator<Item = &'a Object>, now
             let described =
                 window.description().strip_prefix(DESCRIPTION).and_then(|rest| rest.split_once(": "));
             let (version, reason) = described.unwrap_or_default();
-            let schedule = Schedule {
-                schedule: window.schedule().to_owned(),
-                duration: window.duration().to_owned(),
-                time_zone: window.time_zone().to_owned(),
-            };
             let pause = Record {
                 // The version 0 marks a pause that was set at the agent itself. An unreadable version must not look like that.
                 version: version.parse().unwrap_or(1),
                 reason: reason.to_owned(),
                 updated_by: "its sync windows".to_owned(),
-                schedule: Some(schedule),
+                schedule: Some(Schedule::of_window(window)),
                 strict: !window.allows_manual_sync() && !forbids_manual_syncs(spec),
                 ..Record::new(Command::Pause, now)
             };

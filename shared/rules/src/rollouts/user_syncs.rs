@@ -4,24 +4,20 @@
 //! writes an exact revision into every sync: a plain one has the newest commit, and cannot be told from one that names it.
 
 use tiphys_model::Object;
+use tiphys_model::argocd::overlay::{Failure, FailureKind};
 use tiphys_model::argocd::{Application, SyncOperation, annotation};
 
 use crate::pinning::{SourcesFingerprint, Spec, is_full_hash, is_named, short};
-use crate::readiness::{REFUSED, Status};
+use crate::readiness::Status;
 use crate::rollouts::plan::key_of;
 use crate::rollouts::record::{At, Entry, Phase, State};
 
 /// A sync whose `info` has this value under the name [`annotation::ROLLOUT`] asks for the pinned spec, whichever revision it has.
 const PINNED: &str = "pinned";
 
-/// Returns true for the messages of [`refusal`].
-pub fn is_refusal(message: &str) -> bool {
-    message.starts_with(REFUSED)
-}
-
 /// Returns the message with which the sync that is requested on an original must fail, or `None` if it may deploy the spec that
 /// `entry` gives the cluster. `state` is that of the entry's rollout.
-pub fn refusal(original: &Object, entry: &Entry, state: &State) -> Option<String> {
+pub fn refusal(original: &Object, entry: &Entry, state: &State) -> Option<Failure> {
     let operation = Application::of(original).operation()?;
     let is_unpinned = matches!(entry.at, At::Scout | At::Released);
     if is_unpinned || operation.info().any(|note| note == (annotation::ROLLOUT, PINNED)) {
@@ -37,12 +33,13 @@ pub fn refusal(original: &Object, entry: &Entry, state: &State) -> Option<String
     } else {
         format!("To sync {held}, run `argocd app sync {} {note}`", key_of(original))
     };
-    Some(format!(
-        "{REFUSED} {rollout} pins the cluster at {held}, and the sync asks for {wanted}. {remedy}. \
+    let detail = format!(
+        "{rollout} pins the cluster at {held}, and the sync asks for {wanted}. {remedy}. \
          To go back, find the change with `tiphys rollout history {rollout}`, \
          and run `tiphys rollout rollback {rollout} --to CHANGE`. To deploy the newest revision without the waves, run \
          `tiphys rollout hotfix {rollout} --revision REVISION --reason TEXT`"
-    ))
+    );
+    Some(Failure { kind: FailureKind::Pinned, detail })
 }
 
 /// Names the first part of a sync that the entry's pinned spec would not deploy, or returns `None` if it has none.
@@ -123,6 +120,7 @@ mod tests {
 
     fn refusal_of(sync: &Value, entry: &Entry, state: &State) -> Option<String> {
         refusal(&original(&json!({"sync": sync}), &json!({})), entry, state)
+            .map(|failure| failure.to_string())
     }
 
     #[test]
@@ -145,7 +143,7 @@ mod tests {
             if let (Some(message), Some(wanted)) = (message, wanted) {
                 let cause =
                     format!("rollout shop pins the cluster at 1111111, and the sync asks for {wanted}.");
-                assert!(is_refusal(&message) && message.contains(&cause), "{message}");
+                assert!(message.contains(&cause), "{message}");
                 assert!(
                     message.contains("`argocd app sync eu/web --info tiphys.io/rollout=pinned`"),
                     "{message}"
@@ -204,7 +202,7 @@ mod tests {
         let status = json!({
             "sync": {"status": "Synced", "revision": PIN, "comparedTo": {"source": source("deploy", PIN)}},
             "health": {"status": "Healthy"},
-            "operationState": {"phase": "Error", "message": message},
+            "operationState": {"phase": "Error", "syncResult": {"revision": ""}, "message": message},
         });
         let application: Object =
             serde_json::from_value(json!({"metadata": {"name": "web"}, "status": status})).unwrap();

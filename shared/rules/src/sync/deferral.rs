@@ -38,7 +38,7 @@ fn is_awaited(application: &Object) -> bool {
         || quiet::settled_at(&status).is_none()
         || application.is_deleting()
         // A new revision makes a progressive sync look at a finished step again. Only a step that is synced and healthy passes
-        // either way; any other has to hold the later steps back.
+        // either way; any other has to hold the later steps back (`UpdateApplicationSetApplicationStatus`, Argo CD 3.4 to 3.6).
         || (operations::is_generated(application) && !is_synced_and_healthy(&status))
 }
 

@@ -8,13 +8,17 @@
 //! A message that ends an operation has its [`name`], because another operation may run when the message arrives.
 //!
 //! Operations are compared without empty fields: some parts and versions of Argo CD write them, others omit them.
+//!
+//! In Argo CD 3.4 to 3.6, `SetAppOperation` and `Server.TerminateOperation` write users' requests, and `createOrUpdateInCluster`
+//! those of an ApplicationSet. `processRequestedAppOperation` starts or resumes an operation, and `setOperationState` ends it.
 
 pub mod waiting;
 
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 use tiphys_model::argocd::field::{OPERATION, OPERATION_STATE};
-use tiphys_model::argocd::{Application, Operation, OperationPhase, annotation, time_text};
+use tiphys_model::argocd::overlay::shows_queued_sync;
+use tiphys_model::argocd::{Application, Operation, OperationPhase, annotation, unstarted_state};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::packed_json::PackedJson;
 use tiphys_model::{Object, go_json};
@@ -181,6 +185,27 @@ pub fn assign_id(application: &Object, used: Option<&str>, unique: &str) -> Deci
     }
 }
 
+/// Returns true if a requester has written its open operation again, and has thereby removed the ID.
+///
+/// Kargo and the ApplicationSet controller do that until they see the operation start. Argo CD alone runs it once, because such a
+/// write changes nothing for it.
+pub fn is_repeated(old: &Object, new: &Object) -> bool {
+    let has_same_content =
+        operation_of(old).zip(operation_of(new)).is_some_and(|(old, new)| is_same(old, new));
+    has_same_content && is_requested(old) && requested(new) == Requested::WithoutId
+}
+
+/// Decides to give a [repeated](is_repeated) operation the ID that it had in `former`. Returns `None` if it had none, or is another
+/// operation.
+pub fn restore_id(application: &Object, former: &Object) -> Option<Decision> {
+    if !is_repeated(former, application) || requested(former) == Requested::WithoutId {
+        return None;
+    }
+    let mut next = application.clone();
+    next.set_field(OPERATION, operation_of(former).cloned());
+    Some(Decision::Replace(Box::new(next)))
+}
+
 /// Returns true if an operation has nothing but its `info`, so that Argo CD would fail it as invalid.
 ///
 /// The ApplicationSet controller patches `info` alone when it finds an ID in the operation that it has requested. If that
@@ -226,7 +251,7 @@ pub fn copy_running_operation(application: &mut Object, on_cluster: &Object, pen
 
 /// Returns the status that `application` at the control plane gets: that of `on_cluster`, but without undoing two edits of Argo
 /// CD's server that the cluster has not seen yet. The server removes the state of the last operation to start another, and sets
-/// the phase `Terminating` to stop the running one. The state of a queued sync stays, too. Returns `None` if the cluster has no status.
+/// the phase `Terminating` to stop the running one. Returns `None` if the cluster has no status.
 pub fn merge_status(application: &Object, on_cluster: &Object) -> Option<PackedJson> {
     let has_unstarted_request = match requested(application) {
         Requested::WithoutId => true,
@@ -236,11 +261,6 @@ pub fn merge_status(application: &Object, on_cluster: &Object) -> Option<PackedJ
     let mut merged = Object { status: on_cluster.status.clone(), ..Object::default() };
     if has_unstarted_request && !has_state(application) {
         remove_state(&mut merged);
-    } else if has_unstarted_request
-        && waiting::queued_until(application).is_some()
-        && let Some(queued) = application.parse_status(&[OPERATION_STATE])
-    {
-        merged.edit_status(|status| status[OPERATION_STATE] = queued);
     } else if has_phase(application, OperationPhase::Terminating)
         && has_phase(on_cluster, OperationPhase::Running)
         && started_at(on_cluster) == started_at(application)
@@ -314,23 +334,9 @@ pub fn fail_operation(
     }
     let mut next = existing.clone();
     note_taken(&mut next, request);
-    let state = ended_state(operation, &OperationPhase::Error, reason, now);
+    let state = unstarted_state(operation, &OperationPhase::Error, reason, now);
     next.edit_status(|status| status[OPERATION_STATE] = state);
     Decision::replace(existing, next)
-}
-
-/// Returns the state of an operation that ends at `now` without having started.
-fn ended_state(operation: &Value, phase: &OperationPhase, message: &str, now: Timestamp) -> Value {
-    let time = time_text(now);
-    json!({
-        "operation": operation,
-        "phase": phase,
-        "message": message,
-        "startedAt": time,
-        "finishedAt": time,
-        // Without a result, Argo CD would start no automated sync after it.
-        "syncResult": { "revision": "" },
-    })
 }
 
 /// Returns true if a requested operation has to wait because the cluster has another one that has not ended.
@@ -359,7 +365,7 @@ fn is_taken(existing: &Object, operation: &Value, request: &str) -> bool {
 pub fn has_taken(application: &Object, request: &str) -> bool {
     application.annotation(annotation::OPERATION_TAKEN) == Some(request)
         || operation_of(application).and_then(id_of) == Some(request)
-        || (last_operation(application).and_then(id_of) == Some(request) && !waiting::is_queued(application))
+        || (last_operation(application).and_then(id_of) == Some(request) && !shows_queued_sync(application))
 }
 
 /// Terminates the operation with this name, or any running operation if the requesting side sends no name. A named operation
@@ -457,7 +463,7 @@ pub fn is_running(application: &Object) -> bool {
             Application::of(application).operation_phase(),
             Some(OperationPhase::Running | OperationPhase::Terminating)
         )
-        && !waiting::is_queued(application)
+        && !shows_queued_sync(application)
 }
 
 /// Returns true if the operation state in the Application's status belongs to this operation.
@@ -471,7 +477,7 @@ fn last_operation(application: &Object) -> Option<&Value> {
 }
 
 /// Returns true if both operations have the same content, whatever their IDs.
-fn is_same(one: &Value, other: &Value) -> bool {
+pub fn is_same(one: &Value, other: &Value) -> bool {
     equal_ignoring_empty_fields(Some(&without_id(one)), Some(&without_id(other)))
 }
 
@@ -508,7 +514,7 @@ fn without_empty(value: &Value) -> Option<Value> {
 }
 
 /// Returns true if an ApplicationSet owns the Application. Its controller removes annotations that others add.
-pub(super) fn is_generated(application: &Object) -> bool {
+pub fn is_generated(application: &Object) -> bool {
     application.metadata.owner_references.iter().flatten().any(|owner| owner.kind == "ApplicationSet")
 }
 
@@ -517,7 +523,7 @@ fn is_id_entry(entry: &Value) -> bool {
 }
 
 /// Returns the ID in an operation's list `info`. This reads raw JSON, because an entry without a value is no ID.
-fn id_of(operation: &Value) -> Option<&str> {
+pub fn id_of(operation: &Value) -> Option<&str> {
     let entries = operation.get("info")?.as_array()?;
     let id_entry = entries.iter().find(|entry| is_id_entry(entry))?;
     id_entry.get("value")?.as_str()

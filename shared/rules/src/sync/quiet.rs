@@ -4,6 +4,8 @@
 //! control plane request a refresh, or wait until the time has passed the end of an operation or the Application's creation.
 //! Terraform's provider waits for any new time after an update. Once the time has passed the end of the last operation, a status
 //! is *settled*, and its times are of no further use to these readers until the spec changes.
+//!
+//! Argo CD's own readers are `checkAppWaitConditions` (3.4 to 3.6) and `ensureApplicationsReconciled` (3.6).
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -37,11 +37,11 @@ impl<'a> State<'a> {
     }
 }
 
-/// Records when an Application at the control plane first shows its sync as queued.
+/// Records when an Application at the control plane first shows its sync as queued with a time limit.
 pub(crate) fn on_shown(world: &World, application: &Object) {
     let Some(state) = State::of(application) else { return };
     let mut operations = world.operations.lock();
-    if state.message.starts_with("Queued until")
+    if state.message.strip_prefix("Queued until ").is_some_and(|limit| limit.starts_with(char::is_numeric))
         && let Some(operation) = operations.get_mut(state.id)
     {
         operation.queued.get_or_insert_with(Instant::now);

@@ -1,5 +1,6 @@
 //! The statuses that the control plane shows.
 
 pub(crate) mod backlog;
+pub(crate) mod holds;
 pub(crate) mod outages;
 pub(crate) mod quiet;

@@ -46,9 +46,10 @@ export function applicationTable(rows, argocd, { hasCluster, now = Date.now() })
     href: `${argocd}/applications/${encodeURIComponent(namespace)}/${encodeURIComponent(name)}`,
     target: "_blank", rel: "noopener", "aria-label": `Argo CD: ${name} on ${agent}`,
   }, "Argo CD ↗");
-  const note = ({ error, reason, dependencies, matches, stale, health }) => [
+  const note = ({ error, reason, dependencies, waiting = [], matches, stale, health }) => [
     stale && health !== "Unknown" && h("span", "dim", `Last known status: ${stale}`),
     error && h("span", { class: "bad", title: error }, error),
+    ...waiting.filter((text) => text !== error && text !== dependencies).map((text) => h("span", { title: text }, text)),
     dependencies && dependencies !== error && h("span", { class: "dim", title: dependencies }, dependencies),
     reason && reason !== error && h("span", { title: reason }, reason),
     matches && h("span", "dim", `Runs ${matches.map(shortRevision).join(", ")}`),

@@ -59,7 +59,7 @@ impl DeletionController {
             self.inventory.reconciler().mark(key, ReconcileCause::Unwritten);
             return;
         }
-        self.queue_condition_update(&agent_name, &key);
+        self.update_notice(&key);
         // If the agent has not connected yet, its first comparison finds the copy.
         let Some(agent) = self.inventory.agents().get(&agent_name) else { return };
 

@@ -173,7 +173,7 @@ impl DeletionController {
         let newly_held = self.ledger.with(|state| std::mem::take(&mut state.rules.held.news));
         for ((agent, key), reason) in newly_held {
             tracing::info!(%agent, %key, %reason, "a copy is kept and not deleted");
-            self.queue_condition_update(&agent, &key);
+            self.update_notice(&key);
 
             // While this was decided, the original may have come back, and the agent may have acknowledged it. Then
             // only a new question ends the hold.

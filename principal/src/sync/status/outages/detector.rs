@@ -25,6 +25,13 @@ pub(super) enum Cause {
     Silent,
 }
 
+impl Cause {
+    /// Returns true if the agent is connected, and reports the outage itself.
+    pub(super) fn is_from_agent(&self) -> bool {
+        matches!(self, Self::ApiServer(_) | Self::Stalled(_))
+    }
+}
+
 /// The present outage of one cluster: its cause, when this principal noticed it, and when its grace period begins.
 #[derive(Clone, Debug)]
 pub(super) struct Outage {

@@ -36,7 +36,7 @@ struct Sweep {
 /// How far the outage of one cluster has come.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stage {
-    /// The result of [`super::rules::Grace::deadlines_passed`].
+    /// The result of [`super::grace::Grace::deadlines_passed`].
     pub(super) deadlines_passed: usize,
     pub(super) is_recent: bool,
 }

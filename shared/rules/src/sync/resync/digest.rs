@@ -11,7 +11,8 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
-use tiphys_model::argocd::{self, Application, HELD_BY_ROLLOUT, annotation};
+use tiphys_model::argocd::overlay::split;
+use tiphys_model::argocd::{Application, annotation};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Kind, Object, go_json};
 
@@ -159,18 +160,18 @@ fn digest_with(
     Digest::of(&[text.as_bytes()])
 }
 
-/// Returns the compared text of a status. In [`Scope::Status`], it lacks the condition that the control plane adds for as long as
-/// a rollout holds an Application, which would make each resync send that status again.
+/// Returns the compared text of a status. In [`Scope::Status`], that is the cluster's report, unless the principal's overlay
+/// covers a part of it. A resync then finds a difference, and brings the report that can end the overlay.
 fn status_text(form: StatusForm, scope: Scope, object: &Object) -> String {
-    let text = form.text(object);
-    // Searching the text spares all other statuses the parsing.
-    if scope != Scope::Status || !text.contains(HELD_BY_ROLLOUT) {
-        return text;
+    if scope != Scope::Status {
+        return form.text(object);
     }
-    let mut reported = object.clone();
-    reported
-        .edit_status(|status| argocd::replace_conditions(status, |it| it.kind() == HELD_BY_ROLLOUT, None));
-    form.text(&reported)
+    let (reported, overlay) = split(object);
+    if overlay.is_empty() || overlay.covers_report() {
+        form.text(object)
+    } else {
+        form.text(&reported.on(object))
+    }
 }
 
 /// Writes the checksum annotation: `owner`, which is the digest of the original, and the digest of the copy as it is now.
@@ -190,7 +191,7 @@ fn own_digest(kind: Kind, scope: Scope, copy: &Object) -> Digest {
 }
 
 /// Returns the digest of the original as the copy's annotation records it, even if the copy was changed since.
-pub(crate) fn recorded_original_digest(copy: &Object) -> Option<Digest> {
+pub fn recorded_original_digest(copy: &Object) -> Option<Digest> {
     let (owner, _) = copy.annotation(annotation::CHECKSUMS)?.split_once('.')?;
     owner.parse().ok()
 }

@@ -322,6 +322,11 @@ async fn sync_without_valid_destination_fails() {
     let ended = Fleet::until_is(&stage.originals(), NAME, "the end of the sync", is_over).await;
     let state = &ended.data["status"]["operationState"];
     assert!(state["phase"] == "Error" && state["message"].to_string().contains("tema-edge"), "{state}");
+
+    // Argo CD's server adds empty fields when it requests a sync.
+    let empty = json!({"comparedTo": {"destination": {}, "source": {"repoURL": ""}}});
+    merge(&stage.originals(), NAME, json!({"operation": {"sync": {}}, "status": {"sync": empty}})).await;
+    Fleet::until_is(&stage.originals(), NAME, "the end of the second sync", is_over).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

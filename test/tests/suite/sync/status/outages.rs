@@ -16,15 +16,31 @@ use tiphys_kube::event_recorder::Limits;
 use tiphys_model::Kind;
 use tiphys_model::argocd::annotation::REFRESH;
 use tiphys_model::argocd::label::{DISCONNECT_GRACE_PERIOD, QUEUE_SYNCS_FOR};
+use tiphys_principal::Access;
 use tiphys_rules::sync::operations::{assign_id, waiting};
 use tiphys_rules::sync::ownership::Decision;
 
 use crate::harness::fleet::{Cluster, Fleet, application, merge};
 
-const APP: &str = "shop";
+pub(super) const APP: &str = "shop";
 
-fn healthy(revision: &str) -> Value {
+pub(super) fn healthy(revision: &str) -> Value {
     json!({"sync": {"status": "Synced", "revision": revision}, "health": {"status": "Healthy"}})
+}
+
+/// Returns the status of a healthy copy that has been compared with its spec.
+pub(super) fn compared(copy: &DynamicObject) -> Value {
+    let mut status = healthy("a1");
+    let spec = &copy.data["spec"];
+    status["sync"]["comparedTo"] = json!({"source": spec["source"], "destination": spec["destination"]});
+    status
+}
+
+/// Returns true if the cluster's status is shown again, beside the sync that has ended during its outage.
+fn is_back_with_failure(application: &DynamicObject) -> bool {
+    application.data["status"]["sync"] == healthy("a1")["sync"]
+        && application.data["operation"].is_null()
+        && sync_state(application)["finishedAt"].is_string()
 }
 
 fn is_unknown(application: &DynamicObject) -> bool {
@@ -33,11 +49,15 @@ fn is_unknown(application: &DynamicObject) -> bool {
 }
 
 /// A healthy Application at revision `a1`, with its APIs at the control plane and on the cluster.
-async fn fleet(is_autonomous: bool, grace: Duration) -> (Fleet, Api<DynamicObject>, Api<DynamicObject>) {
+pub(super) async fn fleet(
+    is_autonomous: bool,
+    grace: Duration,
+) -> (Fleet, Api<DynamicObject>, Api<DynamicObject>) {
     let clusters = BTreeMap::from([("edge".to_owned(), Cluster::embedded())]);
     let autonomous = if is_autonomous { &["edge"][..] } else { &[] };
     let mut fleet = Fleet::prepare(Cluster::embedded(), clusters, autonomous, 16 << 20).await;
     fleet.disconnect_grace_period = Some(grace);
+    fleet.viewers = Some(Access::everybody());
     fleet.start_all().await;
     let (control, cluster) =
         (fleet.at_control(Kind::Application, "edge"), fleet.at_cluster(Kind::Application, "edge"));
@@ -86,8 +106,9 @@ async fn refresh_during_outage_is_answered_and_done_later() {
         let is_asked = |it: &DynamicObject| it.annotations().get(REFRESH).is_some_and(|it| it == "hard");
         Fleet::until_is(&cluster, APP, "the refresh", is_asked).await;
         fleet.until_quiet().await;
-        assert!(
-            is_unknown(&control.get(APP).await.unwrap()),
+        assert_eq!(
+            control.get(APP).await.unwrap().data["status"]["sync"],
+            json!({"status": "Unknown"}),
             "a progressive sync would trust the old commit"
         );
         merge(&cluster, APP, json!({"metadata": {"annotations": {REFRESH: null}}, "status": healthy("b2")}))
@@ -120,16 +141,16 @@ async fn new_application_of_disconnected_cluster_is_unknown() {
     Fleet::until_is(&control, "new", "the mark", is_unknown).await;
 }
 
-fn sync_state(application: &DynamicObject) -> &Value {
+pub(super) fn sync_state(application: &DynamicObject) -> &Value {
     &application.data["status"]["operationState"]
 }
 
-fn has_sync_message(text: &str) -> impl Fn(&DynamicObject) -> bool {
+pub(super) fn has_sync_message(text: &str) -> impl Fn(&DynamicObject) -> bool {
     move |it| sync_state(it)["message"].as_str().is_some_and(|message| message.contains(text))
 }
 
 /// Requests a sync of a revision as Argo CD's server does. With a `limit`, it may be queued.
-async fn request_sync(control: &Api<DynamicObject>, revision: &str, limit: Option<&str>) {
+pub(super) async fn request_sync(control: &Api<DynamicObject>, revision: &str, limit: Option<&str>) {
     let info = limit.map(|limit| json!([{"name": QUEUE_SYNCS_FOR, "value": limit}]));
     let operation = json!({"sync": {"revision": revision}, "info": info});
     merge(control, APP, json!({"operation": operation, "status": {"operationState": null}})).await;
@@ -154,7 +175,7 @@ async fn assert_no_sync_arrives(
     cluster: &Api<DynamicObject>,
 ) {
     fleet.start_agent("edge");
-    Fleet::until_is(control, APP, "the status", |it| it.data["status"] == healthy("a1")).await;
+    Fleet::until_is(control, APP, "the status", is_back_with_failure).await;
     // Events about one Application are in order, and this one would wait for the end of an earlier sync.
     request_sync(control, "next", None).await;
     let started = Fleet::until_is(cluster, APP, "a sync", |it| !it.data["operation"].is_null()).await;
@@ -215,9 +236,7 @@ async fn failed_sync_that_waits_on_cluster_is_withdrawn() {
         fleet.start_principal().await;
         fleet.start_agent("edge");
         Fleet::until_is(&cluster, APP, "the withdrawal", |it| it.data["operation"].is_null()).await;
-        let is_back =
-            |it: &DynamicObject| it.data["status"] == healthy("a1") && it.data["operation"].is_null();
-        Fleet::until_is(&control, APP, "the status", is_back).await;
+        Fleet::until_is(&control, APP, "the status", is_back_with_failure).await;
     };
     tokio::join!(outage(false), outage(true));
 }
@@ -263,7 +282,7 @@ async fn terminated_queued_sync_ends_and_never_starts() {
         let (mut fleet, control, cluster) = fleet(is_autonomous, Duration::from_secs(1)).await;
         fleet.kill_agent("edge");
         request_sync(&control, "queued", Some("12h")).await;
-        Fleet::until_is(&control, APP, "the queue", has_sync_message("Queued until")).await;
+        Fleet::until_is(&control, APP, "the queue", has_sync_message("Queued until 20")).await;
         merge(&control, APP, json!({"status": {"operationState": {"phase": "Terminating"}}})).await;
         let ended = Fleet::until_is(&control, APP, "its end", has_sync_message("Operation terminated")).await;
         assert_eq!(sync_state(&ended)["phase"], "Failed");
@@ -293,7 +312,7 @@ async fn queued_sync_never_undoes_newer_one() {
         panic!("the sync got no ID")
     };
     merge(&control, APP, json!({"operation": named.data["operation"]})).await;
-    Fleet::until_is(&control, APP, "the queue", has_sync_message("Queued until")).await;
+    Fleet::until_is(&control, APP, "the queue", has_sync_message("Queued until 20")).await;
 
     sync_on_cluster(&cluster, minutes_ago(5)).await;
     fleet.kill_principal();
@@ -342,14 +361,19 @@ async fn progressive_sync_caused_by_mark_never_starts() {
     Fleet::until_is(&control, APP, "the history", |it| it.data["status"] == deployed).await;
 
     fleet.kill_agent("edge");
+    merge(&control, APP, json!({"metadata": {"annotations": {REFRESH: "normal"}}})).await;
     Fleet::until_is(&control, APP, "the mark, long before the grace period ends", is_unknown).await;
     merge(&control, APP, json!({"operation": {"sync": {}, "initiatedBy": by_set}})).await;
 
     fleet.start_agent("edge");
     Fleet::until_is(&cluster, APP, "the refresh", |it| it.annotations().contains_key(REFRESH)).await;
-    merge(&cluster, APP, json!({"metadata": {"annotations": {REFRESH: null}}})).await;
     let is_back = |it: &DynamicObject| it.data["status"] == deployed && it.data["operation"].is_null();
-    Fleet::until_is(&control, APP, "the status, without the request", is_back).await;
+    Fleet::until("the status, without the request", async || {
+        // The refresh from the outage can arrive before the one that is owed.
+        merge(&cluster, APP, json!({"metadata": {"annotations": {REFRESH: null}}})).await;
+        is_back(&control.get(APP).await.unwrap()).then_some(())
+    })
+    .await;
     assert!(cluster.get(APP).await.unwrap().data["operation"].is_null());
 }
 
@@ -371,12 +395,6 @@ async fn create_cluster_secret(fleet: &Fleet, grace_period: &str) {
 async fn new_spec_of_sleeping_cluster_is_unknown_until_compared() {
     let (mut fleet, control, cluster) = fleet(false, Duration::from_secs(1)).await;
     create_cluster_secret(&fleet, "14h").await;
-    let compared = |copy: &DynamicObject| {
-        let mut status = healthy("a1");
-        let spec = &copy.data["spec"];
-        status["sync"]["comparedTo"] = json!({"source": spec["source"], "destination": spec["destination"]});
-        status
-    };
     let old = compared(&cluster.get(APP).await.unwrap());
     merge(&cluster, APP, json!({"status": old})).await;
     Fleet::until_is(&control, APP, "the comparison", |it| it.data["status"] == old).await;
@@ -405,7 +423,7 @@ async fn labels_of_cluster_override_options() {
     fleet.kill_agent("edge");
     Fleet::until_is(&control, APP, "the mark", is_unknown).await;
     request_sync(&control, "queued", None).await;
-    Fleet::until_is(&control, APP, "the queue", has_sync_message("Queued until")).await;
+    Fleet::until_is(&control, APP, "the queue", has_sync_message("Queued until 20")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

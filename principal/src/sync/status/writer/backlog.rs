@@ -27,15 +27,14 @@ use tokio_util::sync::CancellationToken;
 
 use self::limit::{ConcurrencyLimit, Start, WriteFeedback};
 use self::queue::FairQueue;
-use crate::component::Component;
 use crate::fleet::sessions::Agent;
 use crate::metrics::Metrics;
 use crate::sync::spec::inventory::Inventory;
 use crate::sync::status::unwritten::{Unwritten, UnwrittenStatuses};
 
-/// The component that keeps the deferred statuses of all agents, at most one for each Application, and writes them.
+/// Keeps the deferred statuses of all agents, at most one for each Application, and writes them.
 #[derive(Debug)]
-pub(crate) struct Backlog {
+pub(super) struct Backlog {
     inventory: Arc<Inventory>,
     unwritten: Arc<UnwrittenStatuses>,
     metrics: Arc<Metrics>,
@@ -106,10 +105,9 @@ impl State {
     }
 }
 
-#[tonic::async_trait]
-impl Component for Backlog {
+impl Backlog {
     /// Writes deferred statuses as fast as the limit allows, until cancelled.
-    async fn run(&self, cancel: CancellationToken) {
+    pub(super) async fn run(&self, cancel: CancellationToken) {
         let mut writes = FuturesUnordered::new();
         loop {
             let now = Instant::now();
@@ -126,10 +124,8 @@ impl Component for Backlog {
             }
         }
     }
-}
 
-impl Backlog {
-    pub(crate) fn new(
+    pub(super) fn new(
         inventory: Arc<Inventory>,
         unwritten: Arc<UnwrittenStatuses>,
         metrics: Arc<Metrics>,
@@ -137,8 +133,13 @@ impl Backlog {
         Self { inventory, unwritten, metrics, state: Mutex::default(), changed: Notify::new() }
     }
 
+    /// Returns true if a status of this Application waits.
+    pub(super) fn has(&self, key: &ResourceKey) -> bool {
+        self.state.lock().statuses.contains_key(key)
+    }
+
     /// Returns the gate for the write of one event from an agent. Keep it until that write has ended.
-    pub(crate) fn gate<'a>(&'a self, agent: &'a Arc<Agent>, key: &'a ResourceKey) -> Gate<'a> {
+    pub(super) fn gate<'a>(&'a self, agent: &'a Arc<Agent>, key: &'a ResourceKey) -> Gate<'a> {
         Gate { backlog: self, agent, key, attempts: Mutex::default() }
     }
 
@@ -267,7 +268,7 @@ impl Backlog {
 }
 
 /// Decides whether the write of one event from an agent is made at once, or is left to the [`Backlog`].
-pub(crate) struct Gate<'a> {
+pub(super) struct Gate<'a> {
     backlog: &'a Backlog,
     agent: &'a Arc<Agent>,
     key: &'a ResourceKey,
@@ -289,7 +290,7 @@ impl Gate<'_> {
     ///
     /// Call this in the function that decides for the reconciler. That runs under the lock of the resource, so an older status is
     /// never written after a newer one.
-    pub(crate) fn pass(&self, existing: Option<&Object>, decision: Decision) -> Decision {
+    pub(super) fn pass(&self, existing: Option<&Object>, decision: Decision) -> Decision {
         if let (Some(stored), Decision::Replace(next)) = (existing, &decision)
             && self.may_wait(stored, &decision)
             && !self.starts_at_once(stored)

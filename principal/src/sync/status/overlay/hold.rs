@@ -1,0 +1,86 @@
+//! Decides whether the status says that a change is held back, and shows an edit that the cluster has not compared as `OutOfSync`.
+
+use jiff::Timestamp;
+use tiphys_model::Object;
+use tiphys_model::argocd::SyncStatus;
+use tiphys_model::argocd::overlay::Hold;
+use tiphys_model::timing::DISCONNECT_GRACE_PERIOD;
+use tiphys_rules::hold_reasons;
+use tiphys_rules::readiness::has_uncompared_edit;
+
+use super::plan::{Facts, Link, REASON_INTERVAL, StatusPlan, after};
+use super::unknown::may_be_step;
+
+pub(super) fn update(plan: &mut StatusPlan, stored: &Object, facts: &Facts, now: Timestamp) {
+    if matches!(facts.link, Link::NoAgent | Link::Unrouted(_)) {
+        plan.overlay.hold = None;
+        return;
+    }
+    // An outage says more than a hold, which is judged again at its end.
+    if !facts.serves_agent || plan.overlay.outage().is_some() {
+        return;
+    }
+    plan.overlay.hold = if has_waiting_edit(plan, stored, facts) {
+        hold_of_edit(plan, stored, facts, now)
+    } else {
+        hold_of_deployment(plan, facts)
+    };
+}
+
+/// Returns true if the report is about an earlier spec, and something is known to delay the present one.
+///
+/// A difference alone proves nothing: an admission webhook on the cluster may rewrite every spec.
+fn has_waiting_edit(plan: &StatusPlan, stored: &Object, facts: &Facts) -> bool {
+    if facts.is_mirror {
+        return false;
+    }
+    if facts.holds.rollout.as_ref().is_some_and(|wait| wait.has_new_branch) {
+        return true;
+    }
+    let delivery = facts.delivery;
+    let is_slow = facts.is_paused()
+        || delivery.follows_dependencies
+        || !matches!(facts.link, Link::Connected { is_far: false, .. });
+    let may_be_delayed = plan.before.hold.as_ref().is_some_and(Hold::is_of_edit)
+        || (delivery.is_pending && is_slow)
+        || facts.holds.rollout.is_some()
+        || !hold_reasons::of_agent(&plan.reported).is_empty();
+    let may_pin = delivery.is_pinned_by_rollout || delivery.follows_dependencies;
+    may_be_delayed && has_uncompared_edit(stored, &plan.reported.status(), may_pin)
+}
+
+fn hold_of_edit(plan: &mut StatusPlan, stored: &Object, facts: &Facts, now: Timestamp) -> Option<Hold> {
+    let reasons = hold_reasons::of_spec(&plan.reported, &plan.overlay, &facts.holds);
+    if !reasons.is_empty() {
+        if facts.holds.rollout.is_some() {
+            plan.look_again_at(after(now, REASON_INTERVAL));
+        }
+        return Some(Hold::Edit(reasons.join("; ")));
+    }
+
+    let since = match plan.before.hold {
+        Some(Hold::InTransit(since)) => since,
+        Some(Hold::Edit(_)) => now,
+        // `argocd app wait` does not read `comparedTo` (`checkAppWaitConditions`, Argo CD 3.4 to 3.6), and would pass on the old
+        // spec. The ApplicationSet controller would answer this short-lived state with a sync.
+        Some(Hold::Deployment(_)) | None if plan.reported.is_synced() && !may_be_step(stored) => now,
+        Some(Hold::Deployment(_)) | None => return None,
+    };
+    if facts.delivery.is_pending {
+        plan.look_again_at(after(now, REASON_INTERVAL));
+        return Some(Hold::InTransit(since));
+    }
+    // A cluster that has the spec and does not compare it is shown as Argo CD alone would show it.
+    plan.wait_until(after(since, DISCONNECT_GRACE_PERIOD), now).then_some(Hold::InTransit(since))
+}
+
+/// Names the pause on an Application that is out of sync or has not arrived. Argo CD shows the other causes by itself, but the
+/// sync window of a pause exists only on the cluster.
+fn hold_of_deployment(plan: &StatusPlan, facts: &Facts) -> Option<Hold> {
+    let pause = facts.holds.pauses.first()?;
+    let is_behind = match plan.reported.status().sync().status() {
+        Some(sync) => sync == SyncStatus::OutOfSync,
+        None => facts.delivery.is_pending,
+    };
+    is_behind.then(|| Hold::Deployment(hold_reasons::pause(pause)))
+}

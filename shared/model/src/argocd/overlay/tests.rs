@@ -1,0 +1,154 @@
+use proptest::prelude::*;
+use proptest::sample::select;
+use proptest::{collection, option};
+use serde_json::json;
+
+use super::*;
+use crate::argocd::{HealthStatus, SyncStatus};
+
+fn time() -> impl Strategy<Value = Timestamp> {
+    (0..2_000_000_000_i64).prop_map(|second| Timestamp::from_second(second).unwrap())
+}
+
+/// Texts of users and clusters, with the separators of the stored format among them.
+fn text() -> impl Strategy<Value = String> {
+    "([a-z<\"é ]{0,5}|: |, | at revision |hard refresh|Queued until ){0,4}"
+}
+
+fn local_sync() -> impl Strategy<Value = LocalSync> {
+    let operation = || json!({"sync": {"revision": "a1"}});
+    let queued = (time(), option::of(time()), text(), any::<bool>()).prop_map(
+        move |(since, until, reason, is_terminating)| {
+            LocalSync::Queued(QueuedSync { operation: operation(), since, until, reason, is_terminating })
+        },
+    );
+    let failed = (time(), select(FailureKind::ALL.to_vec()), text(), any::<bool>()).prop_map(
+        move |(ended_at, kind, detail, is_only_result)| {
+            let failure = Failure { kind, detail };
+            LocalSync::Failed(EndedSync { operation: operation(), ended_at, failure, is_only_result })
+        },
+    );
+    prop_oneof![queued, failed]
+}
+
+prop_compose! {
+    fn overlays()(
+        outage in option::of((select(OutageKind::ALL.to_vec()), text(), time())),
+        (is_unknown, hides_revisions) in any::<(bool, bool)>(),
+        hold in option::of(prop_oneof![
+            text().prop_map(Hold::Edit), text().prop_map(Hold::Deployment), time().prop_map(Hold::InTransit),
+        ]),
+        owed in option::of((select(vec![Refresh::Normal, Refresh::Hard]), time())),
+        sync in option::of(local_sync()),
+        notices in collection::vec((select(Notice::ALL.to_vec()), text(), option::of(time())), 0..4),
+    ) -> Overlay {
+        let outage = outage.map(|(kind, cause, since)| Outage { kind, cause, since });
+        let has_cause = outage.is_some() || owed.is_some();
+        let notices = notices.into_iter().map(|(notice, message, since)| (notice, NoticeText { message, since }));
+        Overlay {
+            unknown: (is_unknown && has_cause).then_some(Unknown { outage, hides_revisions }),
+            hold,
+            owed_refresh: owed.map(|(kind, since)| OwedRefresh { kind, since }),
+            sync,
+            notices: notices.collect(),
+        }
+    }
+}
+
+prop_compose! {
+    fn reports()(
+        sync in select(vec!["Synced", "OutOfSync", "Unknown"]),
+        health in select(vec!["Healthy", "Degraded", "Unknown"]),
+        revisions in collection::vec("[0-9a-f]{7}", 0..3),
+        warning in option::of(text()),
+    ) -> Value {
+        let mut status = json!({
+            "sync": {"status": sync, "revision": "a1", "comparedTo": {"source": {"path": "a&b"}}},
+            "health": {"status": health, "lastTransitionTime": "2026-01-01T00:00:00Z"},
+            "operationState": {"phase": "Succeeded", "message": "successfully synced"},
+            "reconciledAt": "2040-01-01T00:00:00Z",
+            "history": [{"id": 1}],
+        });
+        if !revisions.is_empty() {
+            status["sync"] = json!({"status": sync, "revisions": revisions, "comparedTo": {"sources": [{}]}});
+        }
+        if let Some(message) = warning {
+            status["conditions"] = json!([{"type": "DependencyWarning", "message": message}]);
+        }
+        status
+    }
+}
+
+fn reported(status: &Value) -> Reported {
+    Reported(Some(PackedJson::new(status)))
+}
+
+proptest! {
+    #[test]
+    fn split_undoes_compose(mut report in reports(), overlay in overlays()) {
+        let stored = compose(&reported(&report), &overlay);
+        let (found_report, found_overlay) = split_status(stored.as_ref());
+        prop_assert_eq!(&found_overlay, &overlay);
+        prop_assert_eq!(compose(&found_report, &found_overlay), stored);
+
+        if overlay.outage().is_some() {
+            report["health"].as_object_mut().unwrap().remove("lastTransitionTime");
+        }
+        if overlay.sync.is_some() {
+            report.as_object_mut().unwrap().remove("operationState");
+        }
+        prop_assert_eq!(found_report, reported(&report));
+    }
+
+    #[test]
+    fn status_of_any_form_keeps_the_overlay(
+        report in select(vec![json!(null), json!([]), json!({"sync": 1, "health": [], "conditions": "x"})]),
+        overlay in overlays(),
+    ) {
+        let (_, found) = split_status(compose(&reported(&report), &overlay).as_ref());
+        prop_assert_eq!(found.outage(), overlay.outage());
+        prop_assert_eq!(found.sync, overlay.sync);
+    }
+}
+
+#[test]
+fn reason_of_a_pause_cannot_forge_the_report() {
+    let report = reported(&json!({"sync": {"status": "OutOfSync"}}));
+    let hold = Hold::Deployment("freeze; last known state: Synced".to_owned());
+    let stored = compose(&report, &Overlay { hold: Some(hold), ..Overlay::default() });
+    assert_eq!(split_status(stored.as_ref()).0, report);
+}
+
+#[test]
+fn status_stored_by_b02cfb56_is_read_and_written_alike() {
+    let time = "2026-12-30T02:00:07Z";
+    let stored = PackedJson::new(&json!({
+        "sync": {"status": "Unknown"},
+        "health": {"status": "Unknown", "lastTransitionTime": time},
+        "reconciledAt": time,
+        "conditions": [
+            {
+                "type": "ClusterUnreachableError", "lastTransitionTime": time,
+                "message": "agent edge is off; last known state: Synced, Healthy at revision a1, b2",
+            },
+            {
+                "type": "RefreshPending", "lastTransitionTime": time,
+                "message": "the state stays unknown until the cluster has done a hard refresh, which waits for an outage or a pause",
+            },
+            {"type": "PinnedByRollout", "message": "rollout shop pins this Application"},
+        ],
+        "operationState": {
+            "operation": {"sync": {}}, "phase": "Running", "startedAt": time,
+            "message": "Queued until 2026-12-30T14:00:07Z: agent edge is off",
+        },
+    }));
+    let (report, overlay) = split_status(Some(&stored));
+    let status = report.status();
+    assert_eq!(status.sync().status(), Some(SyncStatus::Synced));
+    assert_eq!(status.health().status(), Some(HealthStatus::Healthy));
+    assert!(status.sync().revisions().iter().eq(["a1", "b2"]));
+    assert_eq!(overlay.owed_refresh.unwrap().kind, Refresh::Hard);
+    let Some(LocalSync::Queued(queued)) = &overlay.sync else { panic!("no queued sync") };
+    assert_eq!(queued.until, "2026-12-30T14:00:07Z".parse().ok());
+    assert_eq!(compose(&report, &overlay), Some(stored));
+}
