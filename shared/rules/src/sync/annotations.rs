@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use tiphys_model::Object;
-use tiphys_model::argocd::annotation;
+use tiphys_model::argocd::{Application, annotation};
 use tiphys_model::object::ObjectExt as _;
 
 use super::ownership::Decision;
@@ -32,8 +32,8 @@ pub fn role(key: &str) -> AnnotationRole {
     match key {
         annotation::REFRESH
         | annotation::REFRESH_TIMESTAMP
-        | "argocd.argoproj.io/hydrate"
-        | "argocd.argoproj.io/hydrate-timestamp" => AnnotationRole::Request,
+        | annotation::HYDRATE
+        | annotation::HYDRATE_TIMESTAMP => AnnotationRole::Request,
         annotation::NOTIFIED
         | annotation::OPERATION_AGE
         | annotation::OPERATION_REQUESTED
@@ -92,8 +92,17 @@ pub fn copied(object: &Object) -> BTreeMap<String, String> {
 }
 
 /// Returns the annotations that ask the Application's Argo CD for something, such as a refresh.
+///
+/// Argo CD's server adds `hydrate` to each refresh (`RefreshApp`). From 3.5 on, only the hydrator removes it
+/// (`persistReconciliationStatus` does not), so it stays for ever on an Application without one, and asks for nothing there.
 pub fn requests(application: &Object) -> BTreeMap<&str, &str> {
-    with_role(application, AnnotationRole::Request).map(|(key, value)| (&**key, &**value)).collect()
+    let mut requests: BTreeMap<&str, &str> =
+        with_role(application, AnnotationRole::Request).map(|(key, value)| (&**key, &**value)).collect();
+    if Application::of(application).spec().source_hydrator().is_none() {
+        requests.remove(annotation::HYDRATE);
+        requests.remove(annotation::HYDRATE_TIMESTAMP);
+    }
+    requests
 }
 
 /// Returns true if an Application has the annotation that requests a refresh.
@@ -146,9 +155,9 @@ pub fn add_requests(
 /// Removes each request annotation, such as that for a refresh, from `application` at the control plane if the object
 /// `on_cluster` lacks it. That is taken to mean that Argo CD has completed the request.
 pub fn remove_completed_requests(application: &mut Object, on_cluster: &Object) {
+    let open = requests(on_cluster);
     if let Some(annotations) = &mut application.metadata.annotations {
-        annotations
-            .retain(|key, _| role(key) != AnnotationRole::Request || on_cluster.annotation(key).is_some());
+        annotations.retain(|key, _| role(key) != AnnotationRole::Request || open.contains_key(key.as_str()));
     }
 }
 
@@ -159,7 +168,19 @@ mod tests {
     use super::*;
 
     fn application(annotations: serde_json::Value) -> Object {
-        serde_json::from_value(json!({"metadata": {"name": "a", "annotations": annotations}})).unwrap()
+        serde_json::from_value(
+            json!({"metadata": {"name": "a", "annotations": annotations}, "spec": {"sourceHydrator": {}}}),
+        )
+        .unwrap()
+    }
+
+    #[test]
+    fn hydrate_is_a_request_only_with_a_hydrator() {
+        let mut application = Object::default();
+        application.annotate(annotation::HYDRATE, "normal");
+        assert!(requests(&application).is_empty());
+        application.set_field("spec", Some(serde_json::json!({"sourceHydrator": {"drySource": {}}})));
+        assert_eq!(requests(&application).len(), 1);
     }
 
     #[test]
