@@ -44,6 +44,8 @@ struct Request {
     used: Option<String>,
     /// When the watch reported the request, or `None` if this process has not seen it arrive.
     requested_at: Option<Timestamp>,
+    /// The Application before its requester wrote the same operation again. The operation gets back the ID that it had there.
+    repeated: Option<Box<Object>>,
 }
 
 impl OperationIds {
@@ -52,7 +54,14 @@ impl OperationIds {
     pub(crate) fn assign(&self, old: Option<&Object>, new: &Object) {
         let used = operations::name(new).map(str::to_owned);
         let requested_at = old.is_some().then(clock::now);
-        self.queue.enqueue(new.key(Kind::Application), Request { used, requested_at });
+        let repeated = old.filter(|old| operations::is_repeated(old, new));
+        let request = Request { used, requested_at, repeated: repeated.cloned().map(Box::new) };
+        if repeated.is_some_and(|old| operations::name(old).is_none()) {
+            // An earlier entry may still know the ID.
+            self.queue.enqueue_if_absent(new.key(Kind::Application), request);
+        } else {
+            self.queue.enqueue(new.key(Kind::Application), request);
+        }
     }
 
     /// Returns true if this process, and not a user, has removed the operation that `old` has. Call it once, when the watch
@@ -101,7 +110,11 @@ async fn write_id(reconciler: &Reconciler, key: &ResourceKey, request: &Request)
     };
     let unique = waiting::dated(&random_uuid(), requested_at);
     let decide = |existing: Option<&Object>| match existing {
-        Some(application) => operations::assign_id(application, request.used.as_deref(), &unique),
+        Some(application) => {
+            let restored =
+                request.repeated.as_ref().and_then(|former| operations::restore_id(application, former));
+            restored.unwrap_or_else(|| operations::assign_id(application, request.used.as_deref(), &unique))
+        }
         None => Decision::Nothing,
     };
     // This leaves the store unchanged: the operation is sent when the watch reports it with its ID.
