@@ -19,7 +19,8 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use tiphys_core::process::tasks;
-use tiphys_model::argocd::Application;
+use tiphys_model::argocd::overlay::split;
+use tiphys_model::argocd::{Application, HealthStatus, SyncStatus};
 use tiphys_model::cache_key::CacheKey;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Object, resource_tree};
@@ -123,6 +124,25 @@ enum Lookup {
 }
 
 impl TreeKey<'_> {
+    /// Returns true if a reader gets the cached tree at once, because the last status of a sync could arrive while it waits.
+    ///
+    /// `Server.Watch` of Argo CD 3.4 to 3.6 reads the tree before it subscribes to the Application's changes. It misses those in between,
+    /// and `argocd app wait` then hangs.
+    fn is_hurried(&self, agent: &Agent) -> bool {
+        if !agent.is_far() {
+            return false;
+        }
+        let application = Application::of(&self.application);
+        let status = application.status();
+        let will_sync = application.sync_status() == Some(SyncStatus::OutOfSync)
+            && application.spec().sync_policy().automated().is_some();
+        will_sync
+            || split(&self.application).1.hold.is_some()
+            || application.health_status() == Some(HealthStatus::Progressing)
+            || application.has_operation()
+            || status.reconciled_at() < status.operation_finished_at()
+    }
+
     /// Returns the tree to show while the cluster cannot be asked, for this `cause`. `last` is the last tree that it has sent.
     fn substitute(&self, last: Option<&[u8]>, cause: &str) -> Option<Bytes> {
         let application = Application::of(&self.application);
@@ -168,8 +188,15 @@ impl Trees {
     /// # Errors
     /// If the agent does not answer, or answers with an error. For other keys than trees, also if it is disconnected.
     pub(super) async fn get(self: &Arc<Self>, name: &AgentName, key: &str) -> RedisReadResult {
-        self.wait_for_outdated_prefetch(key).await;
         let tree = self.tree_key(key);
+        let is_hurried =
+            self.connected(name).zip(tree.as_ref()).is_some_and(|(agent, tree)| tree.is_hurried(&agent));
+        let tree = if is_hurried {
+            tree
+        } else {
+            self.wait_for_outdated_prefetch(key).await;
+            self.tree_key(key)
+        };
         let answer = match (self.connected(name), &tree) {
             (Some(agent), Some(tree)) => self.get_tree(&agent, tree).await,
             (Some(agent), None) => self.read(&agent, key).await,
@@ -242,7 +269,9 @@ impl Trees {
             Lookup::Current(value) => Ok(value),
             Lookup::Requested { request, older: None } if !agent.is_silent() => request.answer.await,
             Lookup::Requested { request, older } => {
-                if let Ok(answer) = tokio::time::timeout_at(request.until, request.answer).await {
+                if !tree.is_hurried(agent)
+                    && let Ok(answer) = tokio::time::timeout_at(request.until, request.answer).await
+                {
                     return answer;
                 }
                 if let Some(entry) = self.entries.lock().get_mut(tree.key)
