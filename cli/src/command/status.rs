@@ -204,6 +204,14 @@ fn say_problems(fleet: &Fleet) {
         if let Some(stall) = &row.stall {
             output::say(&stalled(&row.agent, stall));
         }
+        if let Some(offset) = row.clock_offset_seconds {
+            let direction = if offset < 0 { "behind" } else { "ahead" };
+            output::say(&format!(
+                "the clock of {} is {} s {direction}: set it, or progressive syncs and sync windows go wrong",
+                row.agent,
+                offset.abs()
+            ));
+        }
         if let Some(reason) = &row.refusal {
             output::say(&format!("{} is refused: {reason}", row.agent));
         }

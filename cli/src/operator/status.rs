@@ -164,6 +164,9 @@ pub(crate) struct Row {
     /// Why the agent takes its cluster's application controller for stalled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stall: Option<String>,
+    /// By how many seconds the agent's clock is ahead of the principal's. It is absent if the two agree.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) clock_offset_seconds: Option<i64>,
     /// Why the principal refuses the agent, with the remedy, if its state is `refused`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) refusal: Option<String>,

@@ -18,6 +18,9 @@ pub struct AgentSummary {
     pub cluster_problem: Option<String>,
     /// Why the agent takes its cluster's application controller for stalled, if its state is `stalled`.
     pub stall: Option<String>,
+    /// By how many seconds the agent's clock is ahead of the principal's. It is absent if the two agree.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub clock_offset_seconds: Option<i64>,
     /// Why the principal refuses the agent and how to mend that, if its state is `refused`.
     pub refusal: Option<String>,
     /// True if the state is `away`, and the grace period in the label of the agent's cluster Secret is not over.

@@ -87,6 +87,7 @@ fn row_of(agent: AgentSummary, now: Timestamp) -> Row {
         principal: agent.principal,
         cluster_problem: agent.cluster_problem,
         stall: agent.stall,
+        clock_offset_seconds: agent.clock_offset_seconds,
         refusal: agent.refusal,
         sleeping: agent.is_sleeping,
         disconnected_since: agent.disconnected_since,

@@ -117,6 +117,7 @@ impl Row {
         self.principal = agent.principal;
         self.cluster_problem = agent.details.cluster_problem;
         self.stall = agent.details.stall;
+        self.clock_offset_seconds = agent.details.clock_offset_seconds;
 
         if self.state == UNKNOWN && self.principal.is_some() {
             self.state = if self.cluster_problem.is_some() {

@@ -223,6 +223,8 @@ impl Agent {
             is_sleeping: entry.is_sleeping(),
             cluster_problem: status.and_then(|status| status.cluster_problem.clone()),
             stall: status.and_then(|status| status.stall.clone()),
+            clock_offset_seconds: status
+                .and_then(|status| principal.agents.get(&status.name)?.clock_offset()),
             mode: status.map_or("", |status| status.mode.as_str()).to_owned(),
             connected_since: status.and_then(|status| status.connected_since),
             disconnected_since: if connected.is_some() { None } else { entry.disconnected_since },
