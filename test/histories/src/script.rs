@@ -192,8 +192,9 @@ mod tests {
 
     #[test]
     fn kept_replays_are_valid_scripts() {
-        let directory = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/replays")).unwrap();
-        let paths: Vec<_> = directory.map(|entry| entry.unwrap().path()).collect();
+        let list = |name| std::fs::read_dir(format!("{}/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+        let entries = list("replays").chain(list("replays/mended"));
+        let paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).filter(|it| it.is_file()).collect();
         assert!(!paths.is_empty());
         for path in paths {
             let script = std::fs::read_to_string(&path).unwrap().parse::<Script>();

@@ -49,6 +49,7 @@ const RENDERED: &[&str] = &[ALONE, BY_NAMESPACE, BY_DESTINATION, WITHOUT_GIT];
 
 journeys! {
     &[BY_NAMESPACE, BY_DESTINATION, MANAGED] => pause: paused;
+    &[BY_DESTINATION] => pause: abandoned;
     // These mostly wait, so they begin early, and share the time with journeys that need the CPUs.
     &[BY_DESTINATION] => gates: stuck, relapsed, scarred;
     RENDERED => operations: automated, hooks, rollback;
@@ -118,10 +119,11 @@ pub(crate) const LONG: [&str; 16] = [
 ];
 
 /// Journeys that would disturb others, and so are walked one at a time.
-pub(crate) const EXCLUSIVE: [&str; 19] = [
+pub(crate) const EXCLUSIVE: [&str; 20] = [
     "offline",
     "large",
     "paused",
+    "abandoned",
     "stalled",
     "impersonated",
     "propagated",

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tiphys_rules::pause::Command;
 use tokio::time::{Instant, sleep};
 
-use crate::cases::{config_map, is_synced_to, rounds, text};
+use crate::cases::{automated, config_map, is_synced_to, rounds, text};
 use crate::journey::{Journey, wait};
 use crate::place::{Place, project};
 use crate::view;
@@ -47,6 +47,31 @@ pub(crate) async fn paused(on: &Journey<'_>) -> anyhow::Result<()> {
 
     on.command(Command::Running, "running").await?;
     on.until_deployed("ConfigMap", json!({"one": {"a": "3"}})).await
+}
+
+/// Syncs of a bad commit wait for a pause. One is terminated, and the other must not deploy the commit after its revert.
+pub(crate) async fn abandoned(on: &Journey<'_>) -> anyhow::Result<()> {
+    let first = on.git.commit(&[config_map("one", "1")]).await?;
+    on.create(on.application(on.name, automated())).await?;
+    on.until(on.name, "the first commit", is_synced_to(&first)).await?;
+
+    let has_message =
+        |wanted: &'static str| move |it: &Value| text(it, "/status/operationState/message").contains(wanted);
+    on.command(Command::Pause, "paused").await?;
+    on.git.commit(&[config_map("one", "bad")]).await?;
+    on.argocd("app sync APP --async").await?;
+    on.until(on.name, "the queued sync", has_message("is paused")).await?;
+    on.argocd("app terminate-op APP").await?;
+    on.until(on.name, "its termination", has_message("terminated")).await?;
+    on.argocd("app get APP --refresh").await?;
+
+    let waited = on.argocd("app sync APP --timeout 6").await;
+    ensure!(waited.is_err(), "a sync has succeeded during the pause");
+    on.until(on.name, "the second queued sync", has_message("is paused")).await?;
+    on.git.commit(&[config_map("one", "1")]).await?;
+    on.command(Command::Running, "running").await?;
+    on.until(on.name, "the end of the late sync", has_message("superseded")).await?;
+    on.until_deployed("ConfigMap", json!({"one": {"a": "1"}})).await
 }
 
 /// Lets pauses hold a commit each, and prints the times from the resume until the cluster has it. Returns the last value of the
