@@ -176,7 +176,7 @@ export class Fleet {
         ...updated("Degraded", 4), summary: { images: [IMAGE] },
         resources: [{ kind: "Deployment", name: "guestbook-ui", health: { status: "Degraded", message: FAILURE } }],
       },
-      "ap-perth/guestbook": updated("Progressing", 14),
+      "ap-perth/guestbook": updated("Progressing", 2),
       "eu-turku/metrics": status("OutOfSync", "Healthy"),
     };
     await Promise.all(AGENTS.map(async ({ name, mode }) => {
