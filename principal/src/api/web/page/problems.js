@@ -17,7 +17,7 @@ export function ofApplications({ problems, degraded, outOfSync, unknown }, href)
     unknown && `${number(unknown)} in an unknown state on offline or stalled clusters`,
   ].filter(Boolean);
   const hasOthers = problems > degraded + outOfSync + unknown;
-  const text = [...kinds, ...(hasOthers ? [`${kinds.length ? "others " : ""}missing resources or with errors`] : [])].join(", ");
+  const text = [...kinds, ...(hasOthers ? [`${kinds.length ? "others " : ""}missing resources, stuck or with errors`] : [])].join(", ");
   return problems ? [{ title: counted(problems, "Application"), href, text, aside: "now", tone: degraded ? "bad" : "warn" }] : [];
 }
 
