@@ -187,7 +187,7 @@ fn messages(row: &ApplicationRow, format: Format) -> Vec<String> {
         if messages.is_empty() {
             messages.push("cluster is disconnected".to_owned());
         }
-        [row.error.as_ref().filter(|_| format == Format::Wide), None]
+        if format == Format::Wide { [row.error.as_ref(), None] } else { [None, None] }
     } else if row.error.is_some() {
         [row.error.as_ref(), row.reason.as_ref()]
     } else {

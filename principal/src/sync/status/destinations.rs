@@ -357,7 +357,10 @@ impl Destinations {
         drop(resets);
         self.inventory.status_queue().push(key.clone(), Urgency::of(&reset.seen));
 
-        let Some(why) = reset.why().filter(|_| is_written) else { return };
+        if !is_written {
+            return;
+        }
+        let Some(why) = reset.why() else { return };
         if reset.seen.is_deleting() {
             tracing::info!(%key, "the deletion of an application without a workload has ended");
         } else {

@@ -39,7 +39,7 @@ impl FactSources {
     /// writes. While the agent has no session, all replicas write, and the first one wins.
     pub(crate) fn of_stored(&self, stored: &Object) -> Option<Facts> {
         let unrouted = self.destinations.why_unrouted(stored);
-        let Some(name) = self.inventory.agent_running(stored).filter(|_| unrouted.is_none()) else {
+        let (Some(name), None) = (self.inventory.agent_running(stored), &unrouted) else {
             let mut notices = vec![(Notice::PinnedByRollout, None)];
             notices.extend(self.duplicates.notice(stored));
             return Some(Facts {
@@ -78,7 +78,7 @@ impl FactSources {
             None => self.inventory.is_mirror(Kind::Application, stored),
         };
         let hold = self.inventory.holds().of(name, Kind::Application, stored);
-        let rollout = hold.rollout().filter(|_| !is_mirror);
+        let rollout = if is_mirror { None } else { hold.rollout() };
         // The notice has neither a revision nor a time, so the steps of a change cause no writes of their own.
         let pin =
             rollout.map(|it| format!("rollout {it} pins this Application: see `tiphys rollout status {it}`"));

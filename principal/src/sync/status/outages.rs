@@ -221,7 +221,7 @@ impl Outages {
         if cause.is_from_agent() {
             return known.or_else(|| Some(Outage::beginning(cause, now, clock::now())));
         }
-        known.filter(|_| self.inventory.agents().sees_all_principals())
+        if self.inventory.agents().sees_all_principals() { known } else { None }
     }
 
     /// Returns true if an Application has a spec that its cluster has not compared. The copy from an autonomous agent never has,

@@ -53,9 +53,9 @@ pub(crate) enum Link {
     /// The Application is not synchronised with any agent.
     #[default]
     NoAgent,
-    /// Its destination leads nowhere, for this reason.
+    /// The Application's destination leads nowhere, for this reason.
     Unrouted(String),
-    /// Its agent is not connected here, and this process cannot tell since when, or whether it is connected elsewhere.
+    /// The agent is not connected here, and this process cannot tell since when, or whether it is connected elsewhere.
     Uncertain,
     Lost(OutageFacts),
     /// A managed argocd-agent cannot be asked for a report, and sends one only after a refresh.

@@ -117,7 +117,10 @@ pub(super) fn answer(plan: &mut StatusPlan, stored: &Object, facts: &Facts, now:
         end(plan, &shown.operation, failure, now);
         return;
     }
-    let Some(sync) = waiting::unstarted(stored).filter(|_| plan.request != SyncRequest::Remove) else {
+    if plan.request == SyncRequest::Remove {
+        return;
+    }
+    let Some(sync) = waiting::unstarted(stored) else {
         return;
     };
     let since = waiting::requested_at(stored).or_else(|| Some(shown.as_ref()?.since)).unwrap_or(now);
@@ -181,11 +184,13 @@ impl WaitingSync<'_> {
         if let Some(failure) = &facts.decided_failure {
             return Answer::Fail(failure.clone());
         }
-        match facts.recent_return.filter(|_| is_needless(stored, facts.recent_return)) {
-            Some(ReturnedAs::Synced) => return Answer::Remove,
-            // The step stays `Pending`, and its request is repeated, until an operation has begun.
-            Some(ReturnedAs::Drifted) => return fail(FailureKind::NotSent, NOTHING_NEW),
-            None => {}
+        if is_needless(stored, facts.recent_return) {
+            match facts.recent_return {
+                Some(ReturnedAs::Synced) => return Answer::Remove,
+                // The step stays `Pending`, and its request is repeated, until an operation has begun.
+                Some(ReturnedAs::Drifted) => return fail(FailureKind::NotSent, NOTHING_NEW),
+                None => {}
+            }
         }
         match (&facts.link, self.shown) {
             (Link::Unrouted(why), _) if !operations::is_running(stored) => fail(FailureKind::NotSent, why),

@@ -111,7 +111,7 @@ pub(super) fn ask_cluster(plan: &mut StatusPlan, stored: &Object, facts: &Facts,
     if has_refresh(stored) {
         return;
     }
-    let owed = plan.overlay.owed_refresh.filter(|_| !Application::of(stored).skips_reconcile());
+    let owed = if Application::of(stored).skips_reconcile() { None } else { plan.overlay.owed_refresh };
     let is_failure_old =
         sync::failure_shown_until(&plan.overlay).is_some_and(|end| !plan.wait_until(end, now));
     let needs_report = is_failure_old || plan.overlay.outage().is_some() || owed != plan.overlay.owed_refresh;
