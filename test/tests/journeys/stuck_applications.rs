@@ -76,7 +76,11 @@ impl Refreshes {
             tokio::time::sleep(INTERVAL).await;
             let mut waiting = all.list(&ListParams::default()).await?.items;
             waiting.retain(waits_for_controller);
-            let has_backlog = waiting.len() > MAX_WAITING;
+            if waiting.len() > MAX_WAITING {
+                // This time does not count, or the last Applications of each backlog would seem stuck.
+                waits.clear();
+                continue;
+            }
 
             let mut earlier_waits = std::mem::take(&mut waits);
             for application in waiting {
@@ -84,7 +88,7 @@ impl Refreshes {
                 let wait = match earlier_waits.remove(&application.metadata.uid) {
                     Some(Wait::Refreshed) => Wait::Refreshed,
                     Some(Wait::Unchanged { resource_version, since }) if resource_version == *version => {
-                        let is_stuck = !has_backlog && since.elapsed() >= STUCK_AFTER;
+                        let is_stuck = since.elapsed() >= STUCK_AFTER;
                         if is_stuck && self.refresh(place, cluster, &application).await? {
                             Wait::Refreshed
                         } else {

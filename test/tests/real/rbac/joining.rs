@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use kube::{Client, Config, ResourceExt as _};
 use serde_json::json;
-use tiphys_admin::join_secret;
+use tiphys_admin::{agent_registry, join_secret};
 use tiphys_core::process::clock;
 use tiphys_core::security::pki::{Ca, Certificate};
 use tiphys_core::security::tls::TlsCredentials;
@@ -220,6 +220,11 @@ async fn roles_suffice_to_join_renew_and_register() {
     installed.until_allowed("update", "secrets", &namespace).await;
     let port = stage.address.rsplit_once(':').unwrap().1;
     let program = Program::start(&installed, folder.path(), &line(port)).await;
+    // A cluster whose Secret was deleted registers itself only after `tiphys agent approve`, which does this.
+    let maps = Api::namespaced(stage.admin.clone(), &namespace);
+    agent_registry::update(&maps, &first.name.parse().unwrap(), |entry| entry.registered = false)
+        .await
+        .unwrap();
     let made = Fleet::until("the cluster Secret", async || secrets.get_opt(&name).await.unwrap()).await;
     assert_eq!(made.labels()["argocd-agent.argoproj-labs.io/self-registered-cluster"], "true");
     put(&secrets, "argocd-agent-jwt", &[("jwt.key", new_key().expose())]).await;
@@ -245,9 +250,16 @@ async fn roles_suffice_to_join_renew_and_register() {
             "data": {"server": ByteString(server.as_bytes().to_vec())},
             "type": "Opaque",
         });
-        let made = secrets.create(&PostParams::default(), &serde_json::from_value(secret).unwrap()).await;
-        let changed = own.replace(name, &PostParams::default(), &made.unwrap()).await;
-        assert_eq!(changed.is_ok(), may_change, "{name}: {changed:?}");
+        let secret: Secret = serde_json::from_value(secret).unwrap();
+        secrets.create(&PostParams::default(), &secret).await.unwrap();
+        // This update names no resource version, because the principal adds credentials at the same time.
+        match own.replace(name, &PostParams::default(), &secret).await {
+            Ok(_) => assert!(may_change, "it may change {name}"),
+            Err(refused) => {
+                assert!(!may_change, "{name}: {refused}");
+                assert!(refused.to_string().contains("makes and changes cluster Secrets"), "{refused}");
+            }
+        }
     }
 
     for program in [program, first.program, second.program] {

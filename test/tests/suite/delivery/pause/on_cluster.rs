@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{Api, DeleteParams, ListParams, PostParams};
 use kube::core::{DynamicObject, Status};
 use serde_json::{Value, json};
+use tiphys_admin::agent_registry;
 use tiphys_agent::delivery::pause::PauseSettings;
 use tiphys_core::process::clock;
 use tiphys_kube::informer::number;
@@ -324,6 +325,9 @@ async fn selected_pause_outlasts_cluster_secret() {
     until_agents(&fleet, "paused", 1).await;
     fleet.kill_principal();
     secrets.delete("cluster", &DeleteParams::default()).await.unwrap();
+    // `tiphys agent approve` admits the agent without its Secret in this way.
+    let maps = Api::namespaced(fleet.control_client(), fleet.namespace());
+    agent_registry::update(&maps, &"agent".parse().unwrap(), |entry| entry.registered = false).await.unwrap();
     fleet.start_principal().await;
     until_agents(&fleet, "paused", 1).await;
     issue(&fleet, selected(Command::Running)).await;
