@@ -182,9 +182,10 @@ impl Synchronisation {
         self.outbound.set_condition(key, Subject::Manifests, condition);
     }
 
-    /// Like [`Self::set_warning`], for the condition about the dependencies of a copy. A copy can have both.
-    pub(crate) fn set_dependency_condition(&self, key: &ResourceKey, condition: Option<Value>) {
-        self.outbound.set_condition(key, Subject::Dependencies, condition);
+    /// Like [`Self::set_warning`], for the conditions about the dependencies and the pin of a copy. A copy can have all three.
+    pub(crate) fn set_order_conditions(&self, key: &ResourceKey, wait: Option<Value>, pin: Option<Value>) {
+        self.outbound.set_condition(key, Subject::Dependencies, wait);
+        self.outbound.set_condition(key, Subject::Pin, pin);
     }
 
     /// Takes over from another replica of this agent, whose copies on the cluster become the desired states.

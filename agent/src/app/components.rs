@@ -132,7 +132,7 @@ pub(super) fn assemble<L: Link>(config: &Config, context: &Context, base: Base<L
     if config.mode == Mode::Managed {
         let reported = sync.clone();
         let set_condition: SetCondition =
-            Box::new(move |key, condition| reported.set_dependency_condition(key, condition));
+            Box::new(move |key, wait, pin| reported.set_order_conditions(key, wait, pin));
         list.push(Arc::new(Dependencies::new(context, reconciler.clone(), set_condition)));
     }
     list.push(sync.identity_reader());

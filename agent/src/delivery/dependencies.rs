@@ -36,8 +36,9 @@ const TAKEOVER_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of refreshes, and of terminations, that are requested at the same time.
 const WORKERS: usize = 4;
 
-/// A function that sets or removes the condition about dependencies in the status that is reported for a copy.
-pub(crate) type SetCondition = Box<dyn Fn(&ResourceKey, Option<Value>) + Send + Sync>;
+/// A function that sets or removes two conditions in the status that is reported for a copy: the one about its dependencies, and the
+/// one about its pin.
+pub(crate) type SetCondition = Box<dyn Fn(&ResourceKey, Option<Value>, Option<Value>) + Send + Sync>;
 
 /// The order, as the reconciler, the informer and the loop share it.
 #[derive(Debug)]
@@ -179,7 +180,7 @@ impl Dependencies {
 
     /// Makes one plan, and queues its work. Returns when the next one is due, unless that takes a change.
     fn plan(&self) -> Option<Timestamp> {
-        let Plan { writes, refreshes, terminations, conditions, next } = self.decide();
+        let Plan { writes, refreshes, terminations, conditions, pins, next } = self.decide();
         for key in writes {
             self.reconciler.mark(key, Cause::Unwritten);
         }
@@ -189,7 +190,7 @@ impl Dependencies {
         for key in terminations {
             self.terminations.enqueue(key, ());
         }
-        self.show(conditions);
+        self.show(conditions, pins);
         next
     }
 
@@ -216,13 +217,11 @@ impl Dependencies {
     }
 
     /// Gives the Applications these conditions, and takes those of the last plan from all others.
-    fn show(&self, conditions: BTreeMap<ResourceKey, Value>) {
-        let former = std::mem::replace(&mut *self.shown.lock(), conditions.keys().cloned().collect());
-        for key in former.iter().filter(|key| !conditions.contains_key(*key)) {
-            (self.set_condition)(key, None);
-        }
-        for (key, condition) in conditions {
-            (self.set_condition)(&key, Some(condition));
+    fn show(&self, mut conditions: BTreeMap<ResourceKey, Value>, mut pins: BTreeMap<ResourceKey, Value>) {
+        let present: BTreeSet<ResourceKey> = conditions.keys().chain(pins.keys()).cloned().collect();
+        let former = std::mem::replace(&mut *self.shown.lock(), present.clone());
+        for key in former.union(&present) {
+            (self.set_condition)(key, conditions.remove(key), pins.remove(key));
         }
     }
 }

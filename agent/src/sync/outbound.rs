@@ -36,6 +36,8 @@ pub(super) enum Subject {
     /// The manifests are stale, or have child Applications with problems. The condition about children takes precedence.
     Manifests,
     Dependencies,
+    /// The copy has another spec than its rollout has sent.
+    Pin,
 }
 
 /// The conditions that are added to the reported status of one copy.

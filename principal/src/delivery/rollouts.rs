@@ -74,8 +74,6 @@ pub(crate) struct Rollouts {
     records_status: ReadStatus,
     /// The rollouts as they are stored, which are needed to write their conditions and Events.
     objects: Mutex<BTreeMap<String, Arc<ProgressiveRollout>>>,
-    /// The report on each rollout from the planner's last pass.
-    reports: Sender<Arc<[Report]>>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -170,7 +168,6 @@ impl Rollouts {
             rollouts_status: ReadStatus::default(),
             records_status: ReadStatus::default(),
             objects: Mutex::default(),
-            reports: Sender::default(),
         }
     }
 
@@ -186,7 +183,7 @@ impl Rollouts {
     /// Returns the reports of the planner's last pass, sorted by the rollout's name. The list is empty until the
     /// rollouts have been read.
     pub(crate) fn reports(&self) -> Arc<[Report]> {
-        Arc::clone(&self.reports.borrow())
+        Arc::clone(&self.holds.reports.borrow())
     }
 
     /// Returns the recorded state of each rollout, by its name. Waits while the records cannot be read, unless the
@@ -210,7 +207,7 @@ impl Rollouts {
         // The first pass to report may have taken its snapshot before this call, on another thread. The second one has
         // not.
         for _ in 0..2 {
-            let mut reports = self.reports.subscribe();
+            let mut reports = self.holds.reports.subscribe();
             self.holds.changed.notify_one();
             // The planner may be waiting for the API server. Its last reports are good enough then.
             if tokio::time::timeout(planner::MAX_WAIT, reports.changed()).await.is_err() {
@@ -275,7 +272,12 @@ impl Rollouts {
         let change = |record: Option<RolloutRecord>| {
             // If the record is missing at the API server, the state in memory stands in for it.
             let old = record.as_ref().map_or_else(|| State::clone(&known_state), RolloutRecord::state);
-            outcome = command.apply(old.clone(), policy, user, clock::now()).map(|new| (old, new));
+            outcome = match before.paused_scout() {
+                Some(scout) if command.needs_scout(&old) => Err(Refusal::PausedScout(scout.clone())),
+                Some(_) | None => {
+                    command.apply(old.clone(), policy, user, clock::now()).map(|new| (old, new))
+                }
+            };
             let (_, new) = outcome.as_ref().ok()?;
             let metadata = record.map(|record| record.metadata).unwrap_or_default();
             Some(RolloutRecord::of_state(metadata, new))

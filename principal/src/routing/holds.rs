@@ -7,11 +7,10 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 
 use futures::future::BoxFuture;
+use tiphys_model::argocd::annotation;
 use tiphys_model::argocd::overlay::Failure;
-use tiphys_model::argocd::{Application, annotation};
-use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Kind, Object, ResourceKey};
-use tiphys_rules::pinning::{self, Revisions, Spec};
+use tiphys_rules::pinning::{self, Revisions};
 use tiphys_rules::rollouts::record::{At, Entry};
 use tiphys_rules::rollouts::waits::RolloutWait;
 use tiphys_rules::sync::rollout_mark::RolloutMark;
@@ -37,6 +36,12 @@ pub(crate) trait Holds: Debug + Send + Sync {
 
     /// Returns why a rollout keeps a commit or an edit of an Application from this agent, if one does.
     fn wait(&self, agent: &AgentName, original: &Object) -> Option<RolloutWait>;
+
+    /// Returns why an Application's rollout would keep a new commit from this agent, if it would.
+    fn wait_of_next_commit(&self, agent: &AgentName, original: &Object) -> Option<RolloutWait>;
+
+    /// Returns true if an Application is new to this rollout, which has yet to let the agent's cluster deploy it.
+    fn awaits_first_change(&self, agent: &AgentName, original: &Object, rollout: &str) -> bool;
 
     /// Notes that an Application was not sent to the agent because its hold is [`Hold::Awaited`]. When that wait ends,
     /// the components' `on_hold` is called.
@@ -87,13 +92,11 @@ impl Hold {
             && let Some(annotations) = &mut seen.metadata.annotations
         {
             annotations.remove(annotation::ROLLOUT);
+            annotations.remove(annotation::ROLLOUT_PIN);
         }
-        let Self::By(entry) = self else { return };
-        let original = Application::of(seen).spec().json();
-        if let Some(spec) = entry.spec(|| Spec::of(original)).map(|spec| spec.complete(original)) {
-            seen.set_field("spec", Some(spec));
+        if let Self::By(entry) = self {
+            entry.write_into(seen);
         }
-        seen.annotate(annotation::ROLLOUT, entry.mark().to_string());
     }
 
     /// Returns the name of the rollout that holds the Application, unless that has released it.

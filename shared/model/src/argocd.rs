@@ -120,11 +120,15 @@ pub mod annotation {
     /// Is set on the copy of an Application whose spec a rollout controls. It has a version, by which the agent refuses
     /// an older spec. See `tiphys_rules::sync::rollout_mark`.
     pub const ROLLOUT: &str = "tiphys.io/rollout";
+    /// Says on such a copy why the rollout gives it this spec. See `tiphys_rules::rollout_pin`.
+    pub const ROLLOUT_PIN: &str = "tiphys.io/rollout-pin";
     /// Users set this on an Application to name, separated by commas, those Applications of the same cluster that have to be
     /// ready before it is deployed.
     pub const DEPENDS_ON: &str = "tiphys.io/depends-on";
     /// The spec, in JSON, that a copy gets when its agent stops holding it back. See `tiphys_rules::sync::held_spec`.
     pub const WANTED_SPEC: &str = "tiphys.io/wanted-spec";
+    /// Says on such a copy what its spec is held for.
+    pub const HELD_FOR: &str = "tiphys.io/held-for";
     /// A backup, in JSON, of the cluster's own object that an agent has adopted, and so turned into a copy. It is kept on the
     /// copy, so that the object can become the cluster's own again when the original is gone.
     pub const REPLACED: &str = "tiphys.io/replaced";
@@ -197,6 +201,10 @@ pub const INVALID_SPEC: &str = "InvalidSpecError";
 pub const DUPLICATE_CONTROLLER: &str = "DuplicateControllerError";
 /// The type of the condition on an Application at the control plane that names the rollout which pins it.
 pub const HELD_BY_ROLLOUT: &str = "PinnedByRollout";
+/// The type of the condition with which an agent tells a rollout that the cluster has deployed something since it was pinned.
+pub const AHEAD_OF_ROLLOUT: &str = "AheadOfRollout";
+/// The type of the condition with which an agent tells a rollout that an Application of its scout has the commits of its dependencies.
+pub const PINNED_BY_DEPENDENCY: &str = "PinnedByDependency";
 /// The type of the condition on an Application whose deployment or deletion waits for another Application of its cluster.
 pub const WAITING_FOR_DEPENDENCY: &str = "WaitingForDependency";
 /// The type of the condition on an Application whose dependencies form a cycle, or are not on its cluster.

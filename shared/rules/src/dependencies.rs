@@ -8,8 +8,12 @@
 //!    be enough, because a dependency that has not seen a commit yet is healthy, too.
 //! 3. **Any other change waits until everything above the dependent is at rest,** and for a few seconds in which the same change
 //!    can reach its dependencies. They are refreshed meanwhile, so that their commits are not older than the change.
-//! 4. **A user's sync does not wait.** The dependent is pinned where that sync takes it, and goes on from there by rule 3.
+//! 4. **A user's whole sync does not wait, and of a rollout's pins only a step does.** The dependent is pinned where they take it,
+//!    and goes on from there by rule 3.
 //! 5. **A deletion with the workload waits for the deletions of the dependents.**
+//!
+//! The order is the one place where an agent writes another spec than it was sent. So it also keeps the deployment of any copy that
+//! is [ahead of its rollout](crate::rollout_pin).
 //!
 //! The memory can be lost at any time. Each copy has the spec that it was given, and a restart counts as a change by rule 3.
 
@@ -27,43 +31,43 @@ use std::sync::Arc;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 use tiphys_model::argocd::{
-    Application, DEPENDENCY_ERROR, DEPENDENCY_WARNING, Operation, OperationPhase, WAITING_FOR_DEPENDENCY,
-    annotation,
+    AHEAD_OF_ROLLOUT, Application, DEPENDENCY_ERROR, DEPENDENCY_WARNING, Operation, OperationPhase,
+    PINNED_BY_DEPENDENCY, SyncStatus, WAITING_FOR_DEPENDENCY, annotation,
 };
 use tiphys_model::object::ObjectExt as _;
-use tiphys_model::{Object, ResourceKey};
+use tiphys_model::{Kind, Object, ResourceKey};
 
-pub(crate) use self::control_plane::found_by_scout;
-pub use self::control_plane::{as_pinned, message};
+pub(crate) use self::control_plane::depends_on;
+pub use self::control_plane::message;
 use self::dependent::{Dependent, Step};
 pub use self::graph::Graph;
 use self::graph::Node;
-use self::standing::{Ambiguity, Standing};
+use self::standing::{SinceSync, Standing};
 use crate::pinning::Spec;
 use crate::readiness::{Status, line};
+use crate::rollout_pin::{kept_spec, looks_after_following};
 use crate::sync::held_spec;
 use crate::sync::mirror::Desired;
 
 /// Changes and deletions that arrive within this time belong together. The control plane sends them one by one.
-const QUIET: SignedDuration = SignedDuration::from_secs(5);
+pub(crate) const QUIET: SignedDuration = SignedDuration::from_secs(5);
 /// A wait is shown after this time. Most end sooner, and each condition costs two writes at the control plane.
 const SHOWN_AFTER: SignedDuration = SignedDuration::from_secs(3);
 /// The time between two plans while anything waits. No Application changes when a pause begins or ends.
 const RECHECK_INTERVAL: SignedDuration = SignedDuration::from_secs(10);
+/// The most dependencies of one Application. Each name costs memory of the agent, which all teams of a cluster share.
+const MAX_NAMES: usize = 500;
 
-/// Returns the names in an Application's annotation `depends-on`, which commas or white space separate.
+/// Returns the names in an Application's annotation `depends-on`, which commas or white space separate. Of too many, it returns one
+/// more than [`MAX_NAMES`].
 fn names(application: &Object) -> impl Iterator<Item = &str> {
     let list = application.annotation(annotation::DEPENDS_ON).unwrap_or_default();
-    list.split(|c: char| c == ',' || c.is_whitespace()).filter(|name| !name.is_empty())
+    list.split(|c: char| c == ',' || c.is_whitespace()).filter(|name| !name.is_empty()).take(MAX_NAMES + 1)
 }
 
 /// Returns true if an Application names a dependency. An empty annotation, as a template can leave it, names none.
 pub fn is_dependent(application: &Object) -> bool {
     names(application).next().is_some()
-}
-
-fn spec_of(application: &Object) -> Spec {
-    Spec::of(Application::of(application).spec().json())
 }
 
 /// Returns true if a held copy waits to retry an automated sync of a spec that it does not have any more.
@@ -77,7 +81,7 @@ pub fn retries_former_spec(copy: &Object) -> bool {
         && application.operation_finished_at().is_some()
         && application.last_operation().is_some_and(Operation::is_automated)
         && application.operation_phase() == Some(OperationPhase::Running)
-        && Status::of(copy).outdated_sync(&spec_of(copy)).is_some()
+        && Status::of(copy).outdated_sync(&Spec::of_application(copy)).is_some()
 }
 
 /// The reason for which a change or a deletion is held back.
@@ -130,6 +134,8 @@ pub struct Plan {
     pub terminations: BTreeSet<ResourceKey>,
     /// The condition that each Application should show at the control plane. The others have none.
     pub conditions: BTreeMap<ResourceKey, Value>,
+    /// The condition that tells a rollout why an Application has another spec than it was sent. The others have none.
+    pub pins: BTreeMap<ResourceKey, Value>,
     /// When the next plan is due if no Application changes until then.
     pub next: Option<Timestamp>,
 }
@@ -137,7 +143,7 @@ pub struct Plan {
 /// The memory about an Application that others name as their dependency. It need not exist.
 #[derive(Debug, Default)]
 struct Dependency {
-    ambiguity: Option<Ambiguity>,
+    observed: Option<SinceSync>,
     deletion: deletion::Stage,
 }
 
@@ -151,6 +157,7 @@ pub struct Order {
     dependents: BTreeMap<ResourceKey, Dependent>,
     dependencies: BTreeMap<ResourceKey, Dependency>,
     waiting_since: BTreeMap<ResourceKey, Timestamp>,
+    ahead_of_rollouts: BTreeSet<ResourceKey>,
 }
 
 impl Order {
@@ -161,6 +168,7 @@ impl Order {
             dependents: BTreeMap::new(),
             dependencies: BTreeMap::new(),
             waiting_since: BTreeMap::new(),
+            ahead_of_rollouts: BTreeSet::new(),
         }
     }
 
@@ -171,7 +179,9 @@ impl Order {
 
     /// Returns true if a change of this Application calls for a new plan.
     pub fn concerns(&self, key: &ResourceKey) -> bool {
-        self.dependents.contains_key(key) || self.dependencies.contains_key(key)
+        self.dependents.contains_key(key)
+            || self.dependencies.contains_key(key)
+            || self.ahead_of_rollouts.contains(key)
     }
 
     /// Returns the state that an Application may have now, or `None` if its deletion has to wait. `desired` is the state that the
@@ -183,13 +193,28 @@ impl Order {
         desired: Desired,
         existing: Option<&Object>,
     ) -> Option<Desired> {
+        if let Desired::Present(wanted) = &desired
+            && let Some(kept) = self.kept_spec(wanted, existing)
+        {
+            // A dependent begins anew with the kept spec when the rollout has answered.
+            self.dependents.remove(key);
+            self.ahead_of_rollouts.insert(key.clone());
+            let spec = kept.complete(Application::of(wanted).spec().json());
+            return Some(Desired::Present(Arc::new(held_spec::hold_for_rollout(wanted, spec))));
+        }
+        self.ahead_of_rollouts.remove(key);
         match desired {
-            Desired::Present(wanted) if is_dependent(&wanted) => {
-                Some(Desired::Present(self.track(key, &wanted, existing).copy(wanted)))
-            }
             Desired::Present(wanted) => {
-                self.dependents.remove(key);
-                Some(Desired::Present(wanted))
+                let mut copy = if is_dependent(&wanted) {
+                    self.track(key, &wanted, existing).copy(wanted)
+                } else {
+                    self.dependents.remove(key);
+                    wanted
+                };
+                if self.has_git && existing.is_some_and(|existing| looks_after_following(&copy, existing)) {
+                    copy = Arc::new(held_spec::note_followed_before_look(&copy));
+                }
+                Some(Desired::Present(copy))
             }
             Desired::Absent(requested) => {
                 if !self.is_planned {
@@ -202,15 +227,21 @@ impl Order {
         }
     }
 
+    /// A cluster without Git access deploys only commits that the principal has rendered, and cannot keep another spec.
+    fn kept_spec(&self, wanted: &Object, existing: Option<&Object>) -> Option<Spec> {
+        if self.has_git { kept_spec(wanted, existing?) } else { None }
+    }
+
     /// Lets a dependent have the spec that a user's sync deploys. Returns false if the operation is no such sync, or the
     /// Application no dependent.
     pub fn on_operation(&mut self, key: &ResourceKey, operation: Operation<'_>) -> bool {
-        let is_by_user = !operation.is_automated() && !operation.sync().is_dry_run();
+        let sync = operation.sync();
+        let is_whole_by_user = !operation.is_automated() && !sync.is_dry_run() && !sync.is_selective();
         let Some(dependent) = self.dependents.get_mut(key) else { return false };
-        if is_by_user {
-            dependent.follow_sync(operation.sync());
+        if is_whole_by_user {
+            dependent.follow_sync(sync);
         }
-        is_by_user
+        is_whole_by_user
     }
 
     /// Notes that somebody has asked for a refresh. A pinned dependent finds no commits itself, so the next plan passes that on.
@@ -230,7 +261,6 @@ impl Order {
             waits: BTreeMap::new(),
             plan: Plan::default(),
         };
-        self.is_planned = true;
         self.forget_others(&mut pass);
         for (key, node) in graph.in_order() {
             let step = self.plan_dependent(key, node, &mut pass);
@@ -238,8 +268,39 @@ impl Order {
                 self.plan_dependency(key, node, step, &mut pass);
             }
         }
+        if !self.is_planned {
+            self.forget_needless_assumptions(&pass);
+            self.is_planned = true;
+        }
         self.show_waits(is_paused, &mut pass);
+        self.report_kept_deployments(&mut pass);
         Plan { next: pass.clock.next, ..pass.plan }
+    }
+
+    /// Drops the evidence that the first plan has assumed, unless a dependent waits. Some Applications are never Synced.
+    fn forget_needless_assumptions(&mut self, pass: &Pass<'_>) {
+        let awaited: BTreeSet<&ResourceKey> =
+            pass.waits.keys().flat_map(|key| pass.graph.above(key)).collect();
+        for (key, dependency) in &mut self.dependencies {
+            let copy = pass.graph.get(key).and_then(|node| node.copy.as_deref());
+            let is_synced =
+                copy.is_some_and(|copy| Application::of(copy).sync_status() == Some(SyncStatus::Synced));
+            if !is_synced && !awaited.contains(key) {
+                dependency.observed = None;
+            }
+        }
+    }
+
+    /// Tells the rollouts of each kept deployment, as soon as the status names it.
+    fn report_kept_deployments(&mut self, pass: &mut Pass<'_>) {
+        for copy in &pass.graph.ahead_of_rollouts {
+            let key = copy.key(Kind::Application);
+            if Status::of(copy).is_about(&Spec::of_application(copy)) {
+                let message = "the cluster has deployed this before its pin arrived, and keeps it until the rollout has decided";
+                pass.plan.pins.insert(key.clone(), condition(AHEAD_OF_ROLLOUT, message));
+            }
+            self.ahead_of_rollouts.insert(key);
+        }
     }
 
     /// Returns the memory about a dependent, which then knows of its desired state `wanted`.
@@ -252,6 +313,9 @@ impl Order {
         let known = self.dependents.remove(key).filter(|known| known.is_of(wanted));
         let mut dependent = known.unwrap_or_else(|| Dependent::new(wanted, existing, self.has_git));
         dependent.set_wanted(wanted);
+        if let Some(copy) = existing {
+            dependent.on_copy(copy);
+        }
         self.dependents.entry(key.clone()).or_insert(dependent)
     }
 
@@ -272,14 +336,18 @@ impl Order {
     /// Decides which spec an Application gets. Returns `None` if it is no dependent.
     fn plan_dependent<'a>(&mut self, key: &'a ResourceKey, node: &Node, pass: &mut Pass<'a>) -> Option<Step> {
         let copy = node.copy.as_deref();
-        let dependent = self.track(key, node.as_dependent()?, copy);
+        let wanted = node.as_dependent()?;
+        if let Some(kept) = self.kept_spec(wanted, copy) {
+            return Some(Step { is_current: false, ..Step::at_rest(kept) });
+        }
+        let dependent = self.track(key, wanted, copy);
         let dependencies: Vec<&Standing> = node.keys().filter_map(|key| pass.standings.get(key)).collect();
         let step = match pass.graph.mistake(key) {
             Some(mistake) => dependent.stop(mistake),
             None => dependent.step(copy, &dependencies, &mut pass.clock),
         };
 
-        if step.has_moved {
+        if dependent.take_unwritten() || step.has_moved {
             pass.plan.writes.insert(key.clone());
         }
         if copy.is_some_and(retries_former_spec) {
@@ -293,6 +361,10 @@ impl Order {
         }
         if let Some(warning) = dependent.warning(copy, &dependencies) {
             pass.plan.conditions.insert(key.clone(), condition(DEPENDENCY_WARNING, &warning));
+        }
+        if copy.is_some_and(|copy| dependent.stands_for_branches(copy)) {
+            let message = "it gets each commit when its dependencies are ready with that";
+            pass.plan.pins.insert(key.clone(), condition(PINNED_BY_DEPENDENCY, message));
         }
         if let Some(wait) = &step.wait {
             pass.waits.insert(key, wait.clone());
@@ -311,7 +383,10 @@ impl Order {
         let memory = self.dependencies.entry(key.clone()).or_default();
         if let Some(wanted) = node.wanted() {
             let copy = node.copy.as_deref();
-            let standing = Standing::new(key, wanted, copy, step, &mut memory.ambiguity, &mut pass.clock);
+            if !self.is_planned {
+                memory.observed = copy.map(|copy| SinceSync::after_restart(copy, pass.clock.now));
+            }
+            let standing = Standing::new(key, wanted, copy, step, &mut memory.observed, &mut pass.clock);
             pass.standings.insert(key, standing);
         }
 

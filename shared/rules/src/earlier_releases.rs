@@ -68,3 +68,9 @@ pub(crate) fn has_copied_all_finalizers<D: PartialEq>(
     recorded.is_some_and(|recorded| recorded == with_all_finalizers)
         && with_all_finalizers != of_this_release()
 }
+
+/// Returns true if the pin of a dependent on a scout is taken for the commit of its dependencies. An agent of b02cfb56 does not say
+/// whose pin a status is about, and reports only its `wait`.
+pub(crate) fn may_follow_dependencies(wait: Option<&str>) -> bool {
+    wait.is_none()
+}

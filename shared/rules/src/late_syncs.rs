@@ -29,7 +29,7 @@ pub fn needs_refresh(on_cluster: &Object, request: Operation<'_>, age: Duration)
         && !request.sync().is_dry_run()
         && request.sync().revisions().iter().len() > 0
         && (request.is_progressive_sync()
-            || Application::of(on_cluster).spec().sync_policy().automated().is_some())
+            || Application::of(&held_spec::as_wanted(on_cluster)).spec().sync_policy().automated().is_some())
 }
 
 /// Returns why a sync that was requested `age` ago must not start on the cluster's Application, or `None` if it may.
@@ -56,7 +56,7 @@ pub fn superseded(
 
 /// Names the part of a request that differs from what automated sync deploys now, or returns `None` if it has none.
 fn outdated_part(on_cluster: &Object, request: Operation<'_>) -> Option<String> {
-    let wanted = Spec::of(Application::of(&held_spec::as_wanted(on_cluster)).spec().json());
+    let wanted = Spec::of_application(&held_spec::as_wanted(on_cluster));
     let sources = SourcesFingerprint::of(request.sync().sources());
     if sources.is_some_and(|sources| !wanted.has_sources(&sources.digest)) {
         return Some("its source".to_owned());
@@ -177,6 +177,14 @@ mod tests {
                 superseded(&on_cluster, Operation::new(&request), Duration::from_secs(seconds), at(9000));
             assert_eq!(why.is_some(), expected, "{case}");
         }
+    }
+
+    #[test]
+    fn late_sync_of_a_new_dependent_needs_a_refresh() {
+        let wanted = application(json!({"metadata": {}, "spec": {"syncPolicy": {"automated": {}}}}));
+        let waiting = held_spec::hold(&wanted, json!({}));
+        let request = json!({"sync": {"revision": "a".repeat(40)}});
+        assert!(needs_refresh(&waiting, Operation::new(&request), LATE_AFTER));
     }
 
     #[test]

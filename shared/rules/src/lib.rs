@@ -8,6 +8,7 @@
     allow(clippy::disallowed_methods, reason = "a test can get an `Instant` only from the clock")
 )]
 
+pub mod deletion_order;
 pub mod dependencies;
 mod earlier_releases;
 pub mod hold_reasons;
@@ -15,5 +16,6 @@ pub mod late_syncs;
 pub mod pause;
 pub mod pinning;
 pub mod readiness;
+pub mod rollout_pin;
 pub mod rollouts;
 pub mod sync;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
-use tiphys_model::argocd::{ApplicationSpec, AutomatedSync, Source, Sources, normalize_git_url};
-use tiphys_model::go_json;
+use tiphys_model::argocd::{Application, ApplicationSpec, AutomatedSync, Source, Sources, normalize_git_url};
+use tiphys_model::{Object, go_json};
 
 use crate::sync::normalized;
 
@@ -17,11 +17,25 @@ const TARGET: &str = "targetRevision";
 const CLUSTER: [&str; 2] = ["name", "server"];
 /// The fields of a sync with which it can deploy something else than the spec.
 const SYNC_OVERRIDES: [&str; 5] = ["source", "sources", "revision", "revisions", "manifests"];
+/// The fields of a source that say which files of a commit are read, as JSON pointers.
+const FILE_FIELDS: [&str; 7] = [
+    "/repoURL",
+    "/chart",
+    "/path",
+    "/helm/valueFiles",
+    "/helm/fileParameters",
+    "/kustomize/components",
+    "/directory/include",
+];
 
 /// The exact revision that each followed branch, tag or version range stands for, by the names that [`Spec::branches`] returns.
 pub type Revisions = BTreeMap<String, String>;
 
 pub(crate) type Digest = [u8; 32];
+
+/// Identifies the sources and revisions of a spec in one word. Agents and principals of different releases compare it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeploymentId(pub(crate) String);
 
 /// An Application's spec without its project and its cluster.
 ///
@@ -43,6 +57,8 @@ struct Shape {
     places: Vec<(String, String)>,
     /// The [`SourcesFingerprint::digest`] of the sources.
     sources: Digest,
+    /// A hash of their [`FILE_FIELDS`].
+    files: Digest,
     namespace: String,
     is_automated: bool,
     prunes: bool,
@@ -100,12 +116,24 @@ impl Spec {
             text: canonical(&spec),
             places: used_sources(view.sources()).map(place).collect(),
             sources: digest,
+            files: files_of(view.sources()),
             namespace: view.destination().namespace().to_owned(),
             is_automated: view.sync_policy().automated().is_some(),
             prunes: view.sync_policy().automated_even_if_disabled().is_some_and(AutomatedSync::prunes),
             is_hydrated: view.source_hydrator().is_some(),
         };
         Self { shape: Arc::new(shape), targets }
+    }
+
+    pub fn of_application(application: &Object) -> Self {
+        Self::of(Application::of(application).spec().json())
+    }
+
+    pub(crate) fn deployment_id(&self) -> DeploymentId {
+        let hash =
+            Sha256::new().chain_update(self.shape.sources).chain_update(self.targets.join(" ")).finalize();
+        let start = hash.iter().take(8).fold(0, |number: u64, byte| number * 256 + u64::from(*byte));
+        DeploymentId(format!("{start:016x}"))
     }
 
     fn to_value(&self) -> Value {
@@ -224,6 +252,20 @@ impl Spec {
             && self.targets.iter().zip(&pinned.targets).all(|(own, other)| own == other || !is_exact(own))
     }
 
+    /// Returns true if both specs use one repository or chart, each at another fixed revision.
+    pub(crate) fn has_other_revision_than(&self, other: &Self) -> bool {
+        self.named_by(self)
+            .any(|(place, own)| other.named_by(other).any(|(it, theirs)| it == place && theirs != own))
+    }
+
+    /// Returns true if this spec follows a branch of a repository or chart that `other` uses at another branch or a fixed revision.
+    pub(crate) fn diverges_from(&self, other: &Self) -> bool {
+        let theirs: Vec<String> = other.branches().flatten().collect();
+        self.shape.places.iter().zip(self.branches()).any(|(place, branch)| {
+            other.shape.places.contains(place) && branch.is_some_and(|branch| !theirs.contains(&branch))
+        })
+    }
+
     /// Returns this spec with other revisions, one for each source.
     pub(crate) fn with_targets(&self, targets: Vec<String>) -> Self {
         Self { shape: Arc::clone(&self.shape), targets }
@@ -236,6 +278,11 @@ impl Spec {
             policy.remove("automated");
         }
         Self::of(&spec)
+    }
+
+    /// Returns the whole `spec` field of an Application without automated sync.
+    pub(crate) fn manual(spec: &Value) -> Value {
+        Self::of(spec).without_automated_sync().complete(spec)
     }
 
     /// Returns this spec with its sources replaced by those from a part of a status, or `None` if that has none.
@@ -258,6 +305,21 @@ impl Spec {
 
     pub(crate) fn sources(&self) -> Digest {
         self.shape.sources
+    }
+
+    /// Returns a value that is equal for specs that read the same files, whichever parameters they have.
+    pub(crate) fn files(&self) -> Digest {
+        self.shape.files
+    }
+
+    /// Returns true if Argo CD renders the spec even at a commit that lacks one of its files.
+    pub(crate) fn tolerates_missing_files(&self) -> bool {
+        let spec = self.to_value();
+        used_sources(Sources::new(&spec)).map(Source::json).any(|source| {
+            source["helm"]["ignoreMissingValueFiles"] == true
+                || source["kustomize"]["ignoreMissingComponents"] == true
+                || source["directory"]["include"].is_string()
+        })
     }
 
     pub(crate) fn namespace(&self) -> &str {
@@ -412,6 +474,11 @@ fn is_plain(text: &str) -> bool {
 
 fn is_hex(text: &str) -> bool {
     text.bytes().all(|b| b.is_ascii_hexdigit())
+}
+
+fn files_of(sources: Sources<'_>) -> Digest {
+    let fields = |source: Source<'_>| json!(FILE_FIELDS.map(|field| source.json().pointer(field)));
+    Sha256::digest(canonical(&used_sources(sources).map(fields).collect())).into()
 }
 
 fn canonical(value: &Value) -> String {

@@ -1,4 +1,9 @@
-//! Reads from the status of an Application whether it is ready at a spec. This module knows neither rollouts nor time.
+//! Reads from the status of an Application whether it is ready at a spec.
+//!
+//! [`Status::assess`] judges one status, and `evidence` a series of them. Rollouts and dependencies both use the two.
+
+pub(crate) mod deployments;
+pub(crate) mod evidence;
 
 use jiff::{SignedDuration, Timestamp};
 use tiphys_model::Object;
@@ -13,7 +18,7 @@ use crate::pinning::{Digest, Revisions, SourcesFingerprint, Spec};
 
 /// How long the health of an Application that stays out of sync after a successful sync must be the same before it counts. Argo
 /// CD's times have whole seconds, so its health may be from before the end of the sync.
-pub(crate) const AMBIGUOUS_FOR: SignedDuration = SignedDuration::from_secs(5);
+const AMBIGUOUS_FOR: SignedDuration = SignedDuration::from_secs(5);
 
 /// A sync that is retried without a limit has failed after as many retries as Argo CD makes by default.
 const DEFAULT_RETRIES: u64 = 5;
@@ -104,6 +109,9 @@ pub enum Readiness {
     Ready,
     /// The spec is not deployed yet, its health is not known yet, or its workload is suspended on purpose.
     Pending,
+    /// The spec has been Synced, and is OutOfSync again. Its health may be that of a repair by hand. Only a series of statuses
+    /// shows this.
+    Drifted,
     /// The spec has automated sync, but an earlier sync has failed, and Argo CD will not start another by itself.
     NeedsSync,
     /// The spec is deployed, and its workload is not Healthy. Argo CD says `Progressing` for pods that start, for pods that an
@@ -160,6 +168,14 @@ impl ComparedSpec {
         })
     }
 
+    fn as_pin_of(&self, original: &Spec) -> Option<Spec> {
+        let pinned = original.with_targets(self.sources.targets.clone());
+        let has_other_branch =
+            pinned.branches().zip(original.branches()).any(|(theirs, own)| theirs.is_some() && theirs != own);
+        let is_pin = pinned != *original && original.is_pinned_as(&pinned) && !has_other_branch;
+        (is_pin && self.matches(&pinned)).then_some(pinned)
+    }
+
     fn matches(&self, spec: &Spec) -> bool {
         spec.has_sources(&self.sources.digest)
             && self.sources.targets == spec.targets()
@@ -167,21 +183,14 @@ impl ComparedSpec {
     }
 }
 
-/// Returns true if Argo CD's last comparison of an Application used other sources, target revisions or another destination
-/// namespace than `spec`. It is false without a comparison, and for a spec with the source hydrator, which names no such sources.
-pub fn is_about_other_spec(application: &Object, spec: &Spec) -> bool {
-    let compared = ComparedSpec::of(&Application::of(application).status());
-    !spec.is_hydrated() && compared.is_some_and(|compared| !compared.matches(spec))
-}
-
-/// Returns true if Argo CD's last comparison of an original was made for an earlier spec. If a rollout or a dependency
-/// `may_pin` the Application, a commit in the place of a branch is no difference.
-pub fn has_uncompared_edit(original: &Object, status: &argocd::Status<'_>, may_pin: bool) -> bool {
+/// Returns true if Argo CD's last comparison used other sources, target revisions or another destination namespace than `spec`. If
+/// a rollout or a dependency `may_pin` that spec, a commit in the place of a branch is no difference.
+///
+/// The result is false without a comparison, and for a spec with the source hydrator, which names no such sources.
+pub fn is_about_other_spec(status: &argocd::Status<'_>, spec: &Spec, may_pin: bool) -> bool {
     let Some(compared) = ComparedSpec::of(status) else { return false };
-    let own = Spec::of(Application::of(original).spec().json());
-    let pinned = own.with_targets(compared.sources.targets.clone());
-    let is_pin = may_pin && own.is_pinned_as(&pinned) && compared.matches(&pinned);
-    !own.is_hydrated() && !compared.matches(&own) && !is_pin
+    let is_pin = may_pin && compared.as_pin_of(spec).is_some();
+    !spec.is_hydrated() && !compared.matches(spec) && !is_pin
 }
 
 impl Status {
@@ -224,7 +233,17 @@ impl Status {
         (self.is_about(spec) && self.sync != Comparison::Unknown).then_some(self.revisions.as_slice())
     }
 
-    fn is_synced(&self, spec: &Spec) -> bool {
+    /// Returns `spec` at the exact revisions that Argo CD's last comparison has found for it.
+    pub(crate) fn exact_spec(&self, spec: &Spec) -> Option<Spec> {
+        spec.pinned(&spec.resolve(self.revisions_of(spec)?)?)
+    }
+
+    /// Returns the spec of Argo CD's last comparison, if that is `original` with commits in the place of some of its branches.
+    pub(crate) fn compared_pin(&self, original: &Spec) -> Option<Spec> {
+        self.compared.as_ref()?.as_pin_of(original)
+    }
+
+    pub(crate) fn is_synced(&self, spec: &Spec) -> bool {
         // Argo CD starts no sync for resources that it may not prune.
         self.sync == Comparison::Synced || (self.sync == Comparison::Unpruned && !spec.prunes())
     }
@@ -236,6 +255,11 @@ impl Status {
             operation.revisions == self.revisions
                 && operation.sources.as_ref().is_none_or(|sources| spec.has_sources(sources))
         })
+    }
+
+    /// Returns true if the last operation has ended, or is being retried.
+    pub(crate) fn has_attempted_sync(&self) -> bool {
+        self.last_operation.as_ref().is_some_and(|operation| operation.has_ended() || operation.is_retried)
     }
 
     fn failed_operation(&self) -> Option<&Operation> {
@@ -414,33 +438,6 @@ impl Operation {
     }
 }
 
-/// Returns `spec` with the sources and exact revisions that the cluster has deployed last, or `None` if its status does not tell.
-/// They come from the comparison if the Application is synced, and otherwise from its history.
-pub(crate) fn deployed(application: &Object, spec: &Spec) -> Option<Spec> {
-    let pin = |sources: argocd::Sources<'_>, reported: argocd::Revisions<'_>| {
-        let spec = spec.with_sources(sources)?;
-        spec.pinned(&spec.resolve(&cleaned(reported))?)
-    };
-    let (reported, _) = split(application);
-    let status = reported.status();
-    let comparison = status.sync();
-    if comparison.status() == Some(SyncStatus::Synced)
-        && let Some(compared_to) = comparison.compared_to()
-        && let Some(pinned) = pin(compared_to.sources(), comparison.revisions())
-    {
-        return Some(pinned);
-    }
-    let last_sync = status.history().next_back()?;
-    pin(last_sync.sources(), last_sync.revisions())
-}
-
-/// Returns the revisions of the last sync in an Application's history. The list is empty if it has no history.
-pub(crate) fn last_synced(application: &Object) -> Vec<String> {
-    let status = Application::of(application).status();
-    let last_sync = status.history().next_back();
-    last_sync.map(|sync| cleaned(sync.revisions())).unwrap_or_default()
-}
-
 fn cleaned(revisions: argocd::Revisions<'_>) -> Vec<String> {
     revisions.iter().map(line).collect()
 }
@@ -591,12 +588,13 @@ mod tests {
 
     #[test]
     fn deployed_revision_is_the_synced_one_or_the_last() {
-        let deployed = |sync| deployed(&application(sync, "Healthy", "Succeeded", NEW), &spec("main"));
+        let deployed =
+            |sync| deployments::deployed(&application(sync, "Healthy", "Succeeded", NEW), &spec("main"));
         assert_eq!(
             ["Synced", "OutOfSync", "Unknown"].map(deployed),
             [NEW, OLD, OLD].map(|it| Some(spec(it)))
         );
-        assert_eq!(super::deployed(&Object::default(), &spec("main")), None);
+        assert_eq!(deployments::deployed(&Object::default(), &spec("main")), None);
     }
 
     #[test]

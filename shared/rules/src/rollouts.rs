@@ -10,7 +10,6 @@
 pub mod command;
 pub mod comparison;
 pub mod diff;
-mod evidence;
 pub mod plan;
 pub mod policy;
 pub mod record;

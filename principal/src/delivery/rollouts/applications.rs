@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Writer<'_> {
-    /// Starts or terminates the syncs that a plan requests. It makes up to [`BATCH`] requests, and skips those that it
+    /// Makes the requests of a plan to Argo CD. It makes up to [`BATCH`] requests, and skips those that it
     /// has made within the last [`REPEAT_AFTER`].
     pub(super) async fn ask_argocd(&mut self, requests: &[Request]) {
         self.requested.retain(|_, time| time.elapsed() < REPEAT_AFTER);
@@ -44,32 +44,41 @@ impl Writer<'_> {
             };
             match self.rollouts.backend.reconcile(&key, Some(Arc::clone(object)), decide).await {
                 Ok(WriteResult::Unchanged) => {}
-                Ok(_) if request.action == Action::Terminate => {
-                    tracing::info!(%key, "a rollout terminates the sync of a rejected change");
-                }
-                Ok(_) => tracing::info!(%key, "a rollout syncs an Application whose last sync has failed"),
+                Ok(_) => match request.action {
+                    Action::Terminate => {
+                        tracing::info!(%key, "a rollout terminates the sync of a rejected change");
+                    }
+                    Action::Sync(_) => {
+                        tracing::info!(%key, "a rollout syncs an Application whose last sync has failed");
+                    }
+                    Action::Refresh(_) => tracing::debug!(%key, "a rollout refreshes its scout"),
+                },
                 Err(error) => {
-                    tracing::warn!(%key, %error, "a rollout cannot start or terminate a sync; retrying");
+                    tracing::warn!(%key, %error, "a rollout cannot make its request to Argo CD; retrying");
                 }
             }
         }
     }
 }
 
-/// Identifies a request by its Application and by the operation that it responds to.
+/// Identifies a request by its Application and by the operation or the time that it responds to.
 fn request_id(request: &Request) -> String {
-    format!("{} {}", key_of(&request.application.object), request.last_started)
+    let key = key_of(&request.application.object);
+    match request.action {
+        Action::Refresh(after) => format!("{key} refresh {after}"),
+        Action::Sync(_) | Action::Terminate => format!("{key} {}", request.last_started),
+    }
 }
 
 /// Decides how to write a request into an Application: a sync as its `operation`, and a termination as the phase of the
 /// running operation. Nothing is written if another operation has started since the request was planned.
 fn decide(request: &Request, existing: &Object) -> Decision {
     let application = Application::of(existing);
-    if application.operation_started_at() != Some(&request.last_started) {
-        return Decision::Nothing;
-    }
+    let is_outdated = application.operation_started_at() != Some(&request.last_started);
     let mut next = existing.clone();
     match &request.action {
+        Action::Refresh(_) => return decide_refresh(Some(existing)),
+        Action::Sync(_) | Action::Terminate if is_outdated => return Decision::Nothing,
         Action::Sync(spec) if !application.has_operation() => {
             next.set_field(field::OPERATION, Some(spec.sync_operation()));
         }
@@ -125,7 +134,7 @@ impl Rollouts {
             let Some((namespace, name)) = key.split_once('/') else { continue };
             let key = ResourceKey::new(Kind::Application, namespace, name);
             let Some(original) = self.applications.store.get(&key) else { continue };
-            let follows_branch = Spec::of(Application::of(&original).spec().json()).floats();
+            let follows_branch = Spec::of_application(&original).floats();
             if entry.rollout == report.name && entry.is_held() && follows_branch {
                 scouts.push(key);
             }

@@ -94,7 +94,9 @@ fn status(object: &ProgressiveRollout, report: &Report, now: Timestamp) -> Value
 fn ready_condition(report: &Report) -> RolloutCondition<'_> {
     let kind = "Ready";
     match &report.problem {
-        None => RolloutCondition { kind, status: "True", reason: "Ready", message: String::new() },
+        None => {
+            RolloutCondition { kind, status: "True", reason: "Ready", message: report.warnings.join("; ") }
+        }
         Some(problem) => RolloutCondition {
             kind,
             status: "False",

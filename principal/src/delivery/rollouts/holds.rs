@@ -12,10 +12,11 @@ use tiphys_model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_rules::pinning::{Revisions, Spec};
 use tiphys_rules::rollouts::plan::{Records, key_of};
 use tiphys_rules::rollouts::record::{At, Entry};
+use tiphys_rules::rollouts::report::Report;
 use tiphys_rules::rollouts::user_syncs;
 use tiphys_rules::rollouts::waits::{self, RolloutWait};
 use tiphys_rules::sync::rollout_mark::RolloutMark;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -37,6 +38,8 @@ pub(crate) struct HoldState {
     pub(super) withheld: Mutex<BTreeSet<(AgentName, ResourceKey)>>,
     /// The copies on clusters that have a newer rollout version than their entries, by agent and key.
     pub(super) ahead: Mutex<BTreeMap<AgentName, BTreeMap<String, Object>>>,
+    /// The report on each rollout from the planner's last pass.
+    pub(super) reports: watch::Sender<Arc<[Report]>>,
     /// Notified when a rollout may have a step to take.
     pub(super) changed: Notify,
     /// The Applications whose revisions the repo-server has to resolve, because a scout without Git access reports others
@@ -154,6 +157,18 @@ impl Holds for HoldState {
         let entry = records.entry(agent, original)?;
         let state = records.states.get(&entry.rollout).cloned().unwrap_or_default();
         waits::of(original, entry, &state)
+    }
+
+    fn wait_of_next_commit(&self, agent: &AgentName, original: &Object) -> Option<RolloutWait> {
+        let reports = Arc::clone(&self.reports.borrow());
+        let records = &self.stored.read().records;
+        let entry = records.entry(agent, original)?;
+        let report = reports.iter().find(|report| report.name == entry.rollout)?;
+        waits::of_next_commit(original, entry, report)
+    }
+
+    fn awaits_first_change(&self, agent: &AgentName, original: &Object, rollout: &str) -> bool {
+        self.stored.read().records.awaits_first_change(agent, original, rollout)
     }
 
     fn withhold(&self, agent: &AgentName, application: &ResourceKey) {

@@ -13,6 +13,7 @@ use tiphys_rules::pinning::Revisions;
 use tiphys_rules::rollouts::comparison::Comparisons;
 use tiphys_rules::rollouts::plan::{self, Agent, Application, Memory, Plan, Records, Snapshot, key_of};
 use tiphys_rules::rollouts::report::Stage;
+use tiphys_sync::session::features::Feature;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Rollouts;
@@ -80,7 +81,7 @@ impl Rollouts {
             if agents.has_lowest_address() {
                 self.publish_votes(&stored.records, &reports, &mut published);
             }
-            self.reports.send_replace(reports);
+            self.holds.reports.send_replace(reports);
             let planning_time = began.elapsed();
             let has_next_state = plans.iter().any(|plan| plan.state.is_some());
 
@@ -179,8 +180,15 @@ impl Rollouts {
         let connected = self.agents.get_connected(name);
         let is_paused = self.pauses.is_paused(name, connected.as_deref(), now);
         let is_stalled = connected.as_ref().is_some_and(|agent| agent.stall().is_some());
+        let reports_pins = connected.as_ref().is_some_and(|agent| agent.has(Feature::ReportedPins));
         let is_connected = connected.is_some_and(|agent| agent.cluster_problem().is_none());
-        Agent { labels: self.applications.mapping.clusters.labels(name), is_connected, is_stalled, is_paused }
+        Agent {
+            labels: self.applications.mapping.clusters.labels(name),
+            is_connected,
+            is_stalled,
+            is_paused,
+            reports_pins,
+        }
     }
 }
 

@@ -1,13 +1,10 @@
 //! Reads from an original at the control plane what its agent does about its dependencies.
 
-use std::collections::BTreeSet;
-
 use tiphys_model::Object;
 use tiphys_model::argocd::{Application, DEPENDENCY_ERROR, DEPENDENCY_WARNING, WAITING_FOR_DEPENDENCY};
+use tiphys_model::object::ObjectExt as _;
 
-use super::is_dependent;
-use crate::pinning::{Revisions, Spec};
-use crate::readiness::Status;
+use super::names;
 
 /// Returns the message of the condition about an Application's dependencies, if it has one.
 pub fn message(original: &Object) -> Option<&str> {
@@ -16,33 +13,10 @@ pub fn message(original: &Object) -> Option<&str> {
     Some(condition.message())
 }
 
-/// Returns `spec`, which the agent has been sent, with the commits to which it has pinned that. Returns `None` unless the
-/// Application is a dependent, and its last comparison was of such a pin.
-pub fn as_pinned(original: &Object, spec: &Spec) -> Option<Spec> {
-    if !is_dependent(original) {
-        return None;
-    }
-    let status = Application::of(original).status();
-    let compared = spec.with_sources(status.sync().compared_to()?.sources())?;
-    let branches: BTreeSet<String> = spec.branches().flatten().collect();
-    let has_other_branch = compared.branches().flatten().any(|branch| !branches.contains(&branch));
-    (compared != *spec && spec.is_pinned_as(&compared) && !has_other_branch).then_some(compared)
-}
-
-/// Returns the commits that a pinned dependent on a rollout's scout stands for, since it does not follow its branches itself.
-///
-/// These are the commits of its pin. But one that waits may be behind the commits that the rollout knows, so it stands for those.
-pub(crate) fn found_by_scout(
-    original: &Object,
-    spec: &Spec,
-    status: &Status,
-    known: &Revisions,
-) -> Option<Revisions> {
-    let pinned = as_pinned(original, spec)?;
-    let has_condition = |kind: &str| Application::of(original).condition(kind).is_some();
-    if !has_condition(WAITING_FOR_DEPENDENCY) && !has_condition(DEPENDENCY_ERROR) {
-        return spec.resolve(status.revisions_of(&pinned)?);
-    }
-    let with_known = |branch: String| known.get(&branch).cloned().map(|revision| (branch, revision));
-    spec.branches().flatten().map(with_known).collect()
+/// Returns true if one original names another as its dependency.
+pub(crate) fn depends_on(dependent: &Object, dependency: &Object) -> bool {
+    names(dependent).any(|name| {
+        name.split_once('/').unwrap_or_else(|| (dependent.namespace(), name))
+            == (dependency.namespace(), dependency.name())
+    })
 }

@@ -2,15 +2,20 @@
 //!
 //! Only deletions that remove the workload have an order. A deletion is only delayed: one that a dependent outlives is carried out.
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
+use tiphys_model::argocd::project_of;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Object, ResourceKey};
 
-use super::graph::Graph;
+use super::graph::{Graph, Node};
 use super::{Clock, QUIET, Wait};
 use crate::pinning::Spec;
 use crate::sync::held_spec;
 use crate::sync::mirror::{Deletion, Desired};
+
+/// A dependent in another AppProject delays a deletion by at most this much more than [`QUIET`]. It is another team's, which
+/// can name any dependency, and can let its own deletion hang. A pod gets as long to stop, by default.
+const OTHER_PROJECT_DELAY: SignedDuration = SignedDuration::from_secs(30);
 
 /// How far the deletion of a dependency has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,17 +45,21 @@ impl Stage {
             Self::Allowed => return None,
         };
         // The Applications of a cycle would wait for each other for ever.
-        let wait = if node.is_cyclic { None } else { wait_for(&node.dependents, graph, until, clock) };
+        let wait = if node.is_cyclic { None } else { wait_for(node, graph, until, clock) };
         *self = if wait.is_some() { Self::Held { until } } else { Self::Allowed };
         wait
     }
 }
 
-/// Returns the wait for those of these dependents that are being deleted, or whose deletions can still arrive.
-fn wait_for(dependents: &[ResourceKey], graph: &Graph, until: Timestamp, clock: &mut Clock) -> Option<Wait> {
+/// Returns the wait for those of a node's dependents that are being deleted, or whose deletions can still arrive.
+fn wait_for(node: &Node, graph: &Graph, until: Timestamp, clock: &mut Clock) -> Option<Wait> {
+    let project = project_of(node.copy.as_ref()?);
     let mut is_any_staying = false;
-    for key in dependents {
-        let Some(dependent) = graph.get(key).filter(|dependent| dependent.copy.is_some()) else { continue };
+    for key in &node.dependents {
+        let Some(dependent @ Node { copy: Some(copy), .. }) = graph.get(key) else { continue };
+        if project_of(copy) != project && !clock.awaits(until + OTHER_PROJECT_DELAY) {
+            continue;
+        }
         if dependent.wanted().is_none() {
             return Some(Wait::For(format!(
                 "its deletion waits for that of {}, which depends on it",
@@ -80,7 +89,7 @@ pub(super) fn allowed(
     if existing.is_some_and(held_spec::is_held)
         && let Some(spec) = &mut deletion.spec
     {
-        *spec = Spec::of(spec).without_automated_sync().complete(spec);
+        *spec = Spec::manual(spec);
     }
     Some(deletion)
 }

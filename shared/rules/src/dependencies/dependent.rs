@@ -4,14 +4,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use tiphys_model::Object;
 use tiphys_model::argocd::{Application, Operation, SyncOperation};
 use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Object, ResourceKey};
 
 use super::standing::{Standing, rollout_of};
-use super::{Clock, QUIET, Wait, names, spec_of};
-use crate::pinning::{Revisions, Spec, is_full_hash};
-use crate::readiness::{Readiness, Status};
+use super::{Clock, QUIET, Wait, names};
+use crate::pinning::{Revisions, Spec};
+use crate::readiness::{Readiness, Status, deployments};
+use crate::rollout_pin::{Pin, Purpose, is_arriving};
 use crate::sync::resync::digest;
 use crate::sync::{held_spec, refused};
 
@@ -59,8 +60,16 @@ pub(super) struct Dependent {
     stage: Stage,
     /// The branches that it shares with its dependencies, and that are therefore pinned.
     shared: BTreeSet<String>,
+    /// The dependencies from which it gets its commits, including those that have left the shared branch since.
+    commit_sources: BTreeSet<ResourceKey>,
+    /// The spec to which it returns when its rollout has looked for commits.
+    before_look: Option<Spec>,
+    /// The spec to which it returns if a user's sync is withdrawn before it has begun.
+    before_sync: Option<Spec>,
     /// True if its dependencies are to be refreshed.
     needs_refresh: bool,
+    /// True if its copy has to get other commit sources, or the spec from before a withdrawn sync.
+    is_unwritten: bool,
     /// The revisions of its dependencies when they were last refreshed because those differed.
     disagreement: Vec<Revisions>,
     has_git: bool,
@@ -75,15 +84,20 @@ impl Dependent {
             Some(_) => held_spec::as_wanted(copy).field("spec") == original.field("spec"),
             None => false,
         };
-        let wanted = spec_of(original);
-        let given = existing.filter(is_same).map_or_else(|| wanted.without_automated_sync(), spec_of);
+        let wanted = Spec::of_application(original);
+        let existing = existing.filter(is_same);
+        let given = existing.map_or_else(|| wanted.without_automated_sync(), Spec::of_application);
         let mut dependent = Self {
             original: Arc::clone(original),
             wanted,
             given,
             stage: Stage::Changed,
             shared: BTreeSet::new(),
+            commit_sources: existing.map(held_spec::commit_sources).unwrap_or_default(),
+            before_look: None,
+            before_sync: None,
             needs_refresh: false,
+            is_unwritten: false,
             disagreement: Vec::new(),
             has_git,
         };
@@ -102,9 +116,17 @@ impl Dependent {
         if Arc::ptr_eq(&self.original, original) || digest::is_altered(original) {
             return;
         }
-        let wanted = spec_of(original);
+        let wanted = Spec::of_application(original);
         if wanted != self.wanted || !names(original).eq(names(&self.original)) {
             self.stage = Stage::Changed;
+        }
+        if !wanted.branches().eq(self.wanted.branches()) {
+            self.commit_sources.clear();
+        }
+        if Pin::of(original).is_some_and(|pin| pin.purpose == Purpose::Look) {
+            self.before_look.get_or_insert_with(|| self.given.clone());
+        } else if let Some(before) = self.before_look.take() {
+            self.given = before;
         }
         self.original = Arc::clone(original);
         self.wanted = wanted;
@@ -121,13 +143,60 @@ impl Dependent {
         }
     }
 
+    /// Draws the conclusions from its copy that need no plan.
+    pub(super) fn on_copy(&mut self, copy: &Object) {
+        if copy.source_uid() == self.original.source_uid() {
+            self.undo_withdrawn_sync(copy);
+            self.apply_rollout_pin(copy);
+        }
+    }
+
+    fn undo_withdrawn_sync(&mut self, copy: &Object) {
+        // The agent removes the last result when it sets a sync, so a withdrawn one leaves none.
+        let application = Application::of(copy);
+        if self.before_sync.is_some()
+            && !application.has_operation()
+            && Spec::of_application(copy) == self.given
+        {
+            let before = self.before_sync.take();
+            if let (Some(before), None) = (before, application.operation_phase()) {
+                self.given = before;
+                self.stage = Stage::Changed;
+                self.is_unwritten = true;
+            }
+        }
+    }
+
+    fn apply_rollout_pin(&mut self, copy: &Object) {
+        let is_urgent = Pin::of(&self.original).is_some_and(|pin| !pin.purpose.waits_for_dependencies());
+        if is_urgent && is_arriving(&self.original, copy) {
+            self.given = self.wanted.clone();
+            self.before_sync = None;
+        } else if self.given.floats() && !self.wanted.floats() && rollout_of(&self.original).is_some() {
+            // While a step waits, the copy must not follow a branch past the rollout.
+            let found = Status::of(copy)
+                .exact_spec(&self.given)
+                .filter(|found| found.targets() == self.wanted.targets());
+            let pinned = found.or_else(|| deployments::last_begun(copy, &self.given));
+            self.given = pinned.unwrap_or_else(|| self.wanted.without_automated_sync());
+        }
+    }
+
+    /// Returns true if it is on a rollout's scout, and its status is about commits that have come from its dependencies.
+    pub(super) fn stands_for_branches(&self, copy: &Object) -> bool {
+        self.stage == Stage::Following
+            && !self.shared.is_empty()
+            && rollout_of(&self.original).is_some()
+            && Status::of(copy).is_about(&self.given)
+    }
+
     /// Returns the desired state `original` with the spec that the copy may have.
     pub(super) fn copy(&self, original: Arc<Object>) -> Arc<Object> {
         if self.given == self.wanted {
             return original;
         }
         let spec = self.given.complete(Application::of(&original).spec().json());
-        let mut held = held_spec::hold(&original, spec);
+        let mut held = held_spec::hold_for_dependencies(&original, spec, &self.commit_sources);
         // Users turn `selfHeal` or `prune` off to repair something by hand, which must not wait for a broken dependency.
         if !self.given.has_shape_of(&self.wanted) {
             refused::stop_automation(&mut held, &original);
@@ -140,8 +209,9 @@ impl Dependent {
         let requested: Vec<String> = sync.revisions().iter().map(str::to_owned).collect();
         let revisions = self.wanted.resolve(&requested).unwrap_or_default();
         let synced = self.pin(&self.wanted, &revisions);
+        self.before_look = None;
         if self.wanted.is_automated() && synced != self.given {
-            self.given = synced;
+            self.before_sync = Some(std::mem::replace(&mut self.given, synced));
             self.stage = Stage::Changed;
         }
     }
@@ -155,10 +225,10 @@ impl Dependent {
         std::mem::take(&mut self.needs_refresh)
     }
 
-    /// Leaves it as it is, because of a mistake in its dependencies.
-    pub(super) fn stop(&mut self, mistake: Wait) -> Step {
+    /// Leaves it as it is, until a user changes its dependencies.
+    pub(super) fn stop(&mut self, wait: Wait) -> Step {
         self.stage = Stage::Changed;
-        Step { is_current: false, wait: Some(mistake), ..Step::at_rest(self.given.clone()) }
+        Step { is_current: false, wait: Some(wait), ..Step::at_rest(self.given.clone()) }
     }
 
     /// Gives it the spec that its dependencies allow.
@@ -168,7 +238,20 @@ impl Dependent {
         dependencies: &[&Standing],
         clock: &mut Clock,
     ) -> Step {
+        if let Some(source) = dependencies.iter().find(|it| self.is_left_by(it)) {
+            self.shared = self.wanted.branches().flatten().collect();
+            let before = self.given.clone();
+            self.pin_in_place(copy);
+            let state =
+                "has left the branch that both followed: put it back, or take it out of tiphys.io/depends-on";
+            let has_moved = self.given != before;
+            return Step { has_moved, ..self.stop(Wait::for_application(&source.key, state)) };
+        }
         let shared = self.shared_with(dependencies);
+        let commit_sources = dependencies.iter().filter(|it| !it.branches.is_disjoint(&shared));
+        let commit_sources: BTreeSet<ResourceKey> = commit_sources.map(|it| it.key.clone()).collect();
+        self.is_unwritten |= commit_sources != self.commit_sources;
+        self.commit_sources = commit_sources;
         if shared != self.shared {
             self.shared = shared;
             self.stage = Stage::Changed;
@@ -200,11 +283,29 @@ impl Dependent {
             _ if wait.is_some() => self.pin_in_place(copy),
             Some(target) => {
                 self.given = target;
+                self.before_sync = None;
                 self.stage = Stage::Following;
             }
             None => wait = Some(self.await_agreement(dependencies)),
         }
         Step { is_current, has_moved: self.given != step.before, wait, ..step }
+    }
+
+    /// Returns true if a dependency has given it commits, and has been set to another revision since.
+    /// The pin of a rollout that does not select both Applications lasts for ever, so it only causes a warning.
+    fn is_left_by(&self, dependency: &Standing) -> bool {
+        let is_in_other_rollout =
+            dependency.rollout.is_some() && dependency.rollout != rollout_of(&self.original);
+        self.commit_sources.contains(&dependency.key)
+            && self.wanted.is_automated()
+            && self.shared_with(&[dependency]).is_empty()
+            && self.wanted.diverges_from(&dependency.wanted)
+            && !is_in_other_rollout
+    }
+
+    /// Returns true once after each change of its copy that is no step.
+    pub(super) fn take_unwritten(&mut self) -> bool {
+        std::mem::take(&mut self.is_unwritten)
     }
 
     /// Returns the branches that have to be pinned.
@@ -296,26 +397,28 @@ impl Dependent {
                     .to_owned(),
             );
         }
-        let held = dependencies.iter().find(|it| it.rollout.is_some() && self.outruns(&it.wanted))?;
-        let rollout = held.rollout.as_ref()?;
-        rollout_of(&self.original).is_none().then(|| {
-            format!(
-                "rollout {rollout} pins {}, but not this Application, whose new commits therefore do not wait: let the \
-                 rollout select both",
-                held.name
-            )
-        })
-    }
-
-    /// Returns true if it follows a branch of a repository in which `other` is pinned to a commit.
-    fn outruns(&self, other: &Spec) -> bool {
-        let is_pinned = |repository: &str| {
-            other
-                .repositories()
-                .zip(other.targets())
-                .any(|(it, target)| it == repository && is_full_hash(target))
+        let own_rollout = rollout_of(&self.original);
+        let is_outrun = |dependency: &&&Standing| {
+            // A rollout gives both the same commit if they follow one branch.
+            let are_pins_complete = own_rollout.is_some()
+                && dependency.rollout == own_rollout
+                && dependency.unsettled.is_none()
+                && self.given == self.wanted;
+            self.given.diverges_from(&dependency.wanted)
+                || (are_pins_complete && self.given.has_other_revision_than(&dependency.wanted))
         };
-        let mut sources = self.wanted.repositories().zip(self.wanted.branches());
-        sources.any(|(repository, branch)| branch.is_some() && is_pinned(repository))
+        let outrun = dependencies.iter().find(is_outrun)?;
+        let name = &outrun.key.name;
+        Some(match &outrun.rollout {
+            Some(rollout) if outrun.rollout != own_rollout => format!(
+                "rollout {rollout} pins {name}, but not this Application, whose new commits therefore do not wait: let the \
+                 rollout select both"
+            ),
+            Some(_) | None => {
+                format!(
+                    "new commits do not wait for {name}, because it has another targetRevision in the same repository"
+                )
+            }
+        })
     }
 }

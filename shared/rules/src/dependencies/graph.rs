@@ -6,7 +6,8 @@ use std::sync::Arc;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Kind, Object, ResourceKey};
 
-use super::{Wait, is_dependent, names};
+use super::{MAX_NAMES, Wait, is_dependent, names};
+use crate::sync::held_spec;
 use crate::sync::mirror::{Desired, Mirror};
 
 /// The most Applications that the message about a cycle names.
@@ -63,6 +64,8 @@ pub struct Graph {
     nodes: BTreeMap<ResourceKey, Node>,
     /// The keys of the nodes that are not cyclic, each after those of its dependencies.
     sorted: Vec<ResourceKey>,
+    /// The copies that keep a deployment of which their rollout has yet to hear. They need not have nodes.
+    pub(super) ahead_of_rollouts: Vec<Arc<Object>>,
 }
 
 impl Graph {
@@ -112,7 +115,9 @@ impl Graph {
                 node.is_cyclic = false;
             }
         }
-        Self { nodes, sorted }
+        let ahead_of_rollouts =
+            applications.iter().filter(|it| held_spec::is_ahead_of_rollout(it)).cloned().collect();
+        Self { nodes, sorted, ahead_of_rollouts }
     }
 
     pub(super) fn get(&self, key: &ResourceKey) -> Option<&Node> {
@@ -143,6 +148,9 @@ impl Graph {
     pub(super) fn mistake(&self, key: &ResourceKey) -> Option<Wait> {
         let node = self.get(key)?;
         let remedy = "correct the annotation tiphys.io/depends-on";
+        if node.edges.len() > MAX_NAMES {
+            return Some(Wait::Mistake(format!("has more than {MAX_NAMES} dependencies, so {remedy}")));
+        }
         if node.is_cyclic {
             return Some(Wait::Mistake(format!(
                 "the dependencies form a cycle, so {remedy}: {}",

@@ -8,24 +8,38 @@ use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Object, ResourceKey};
 
 use super::dependent::Step;
-use super::{Clock, Wait, spec_of};
+use super::{Clock, Wait};
 use crate::pinning::{Revisions, Spec};
-use crate::readiness::{AMBIGUOUS_FOR, Readiness, Status};
+use crate::readiness::evidence::Evidence;
+use crate::readiness::{Readiness, Status};
 use crate::sync::rollout_mark::RolloutMark;
 
-/// The memory about a dependency that is ready although it stays out of sync. Its health may be from before the end of its sync.
+/// The evidence about a dependency since the end of its last sync.
 #[derive(Debug)]
-pub(super) struct Ambiguity {
+pub(super) struct SinceSync {
     /// The end of that sync, as Argo CD has written it.
     sync_ended: Option<String>,
-    /// The health counts from this time on.
-    until: Timestamp,
+    evidence: Evidence,
+}
+
+impl SinceSync {
+    fn new(copy: &Object, now: Timestamp) -> Self {
+        let sync_ended = Application::of(copy).operation_finished_at().map(str::to_owned);
+        Self { sync_ended, evidence: Evidence::new(Spec::of_application(copy), now) }
+    }
+
+    /// Returns the evidence with which a restart releases nothing: if the dependency is OutOfSync, it has drifted.
+    pub(super) fn after_restart(copy: &Object, now: Timestamp) -> Self {
+        let mut assumed = Self::new(copy, now);
+        assumed.evidence.was_synced = true;
+        assumed
+    }
 }
 
 /// The state of a dependency, as its dependents see it.
 #[derive(Debug)]
 pub(super) struct Standing {
-    pub(super) name: String,
+    pub(super) key: ResourceKey,
     /// The spec that its owner wants.
     pub(super) wanted: Spec,
     /// The branches that `wanted` follows.
@@ -54,10 +68,10 @@ impl Standing {
         original: &Object,
         copy: Option<&Object>,
         step: Option<Step>,
-        ambiguity: &mut Option<Ambiguity>,
+        observed: &mut Option<SinceSync>,
         clock: &mut Clock,
     ) -> Self {
-        let wanted = spec_of(original);
+        let wanted = Spec::of_application(original);
         let step = step.unwrap_or_else(|| Step::at_rest(wanted.clone()));
         let behind = match step.wait {
             Some(Wait::Mistake(_)) => {
@@ -78,7 +92,7 @@ impl Standing {
                 let compared = status.revisions_of(&deployed);
                 revisions = compared.and_then(|compared| wanted.resolve(compared)).unwrap_or_default();
                 is_refreshing = status.is_refreshing;
-                obstacle(key, copy, &status, &deployed, ambiguity, clock)
+                obstacle(key, copy, &status, &deployed, observed, clock)
             }
         };
         let reasons = [
@@ -89,7 +103,7 @@ impl Standing {
             step.has_moved.then_some(Wait::Moment),
         ];
         Self {
-            name: key.name.clone(),
+            key: key.clone(),
             branches: wanted.branches().flatten().collect(),
             wanted,
             revisions,
@@ -135,21 +149,16 @@ fn obstacle(
     copy: &Object,
     status: &Status,
     spec: &Spec,
-    ambiguity: &mut Option<Ambiguity>,
+    observed: &mut Option<SinceSync>,
     clock: &mut Clock,
 ) -> Option<Wait> {
     let application = Application::of(copy);
-    let assessment = status.assess(spec, None);
-    let known = ambiguity.take();
-    let state = match assessment.readiness {
-        Readiness::Ready if assessment.is_synced => return None,
-        Readiness::Ready => {
-            let sync_ended = application.operation_finished_at().map(str::to_owned);
-            let known = known.filter(|known| known.sync_ended == sync_ended);
-            let until = known.map_or(clock.now + AMBIGUOUS_FOR, |known| known.until);
-            *ambiguity = Some(Ambiguity { sync_ended, until });
-            return clock.awaits(until).then_some(Wait::Moment);
-        }
+    observed.take_if(|observed| observed.sync_ended.as_deref() != application.operation_finished_at());
+    let evidence = &mut observed.get_or_insert_with(|| SinceSync::new(copy, clock.now)).evidence;
+    evidence.add(status.assess(spec, None), None, clock.now);
+    let state = match evidence.readiness() {
+        Readiness::Ready => return clock.awaits(clock.now + evidence.uncertain_for()).then_some(Wait::Moment),
+        Readiness::Drifted => "has drifted from Git: sync it, or add the difference to its ignoreDifferences".to_owned(),
         Readiness::Pending if application.health_status() == Some(HealthStatus::Suspended) => {
             format!("is {}", HealthStatus::Suspended)
         }

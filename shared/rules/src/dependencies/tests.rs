@@ -2,6 +2,7 @@
 
 mod examples;
 mod orders;
+mod steps;
 
 use tiphys_model::Kind;
 
@@ -139,10 +140,14 @@ impl Cluster {
 
     /// A user syncs the newest commit.
     fn sync(&mut self, name: &str) {
-        let operation = json!({"sync": {"revision": commit(self.head)}});
-        self.order.on_operation(&key(name), Operation::new(&operation));
-        self.write(&key(name));
+        self.request_sync(name, json!({"sync": {"revision": commit(self.head)}}));
         self.reconcile(name);
+    }
+
+    fn request_sync(&mut self, name: &str, operation: Value) {
+        assert!(self.order.on_operation(&key(name), Operation::new(&operation)));
+        self.copies.get_mut(&key(name)).unwrap().set_field("operation", Some(operation));
+        self.write(&key(name));
     }
 
     /// The reconciler gives a copy the state that the order allows.
@@ -247,7 +252,7 @@ impl Cluster {
         if health == "Healthy" {
             workload.proven = runs;
         }
-        let status = json!({
+        let mut status = json!({
             "sync": {
                 "status": if runs == Some(due) { "Synced" } else { "OutOfSync" },
                 "revision": commit(due.commit),
@@ -256,6 +261,10 @@ impl Cluster {
             "health": {"status": health},
             "reconciledAt": self.now,
         });
+        if copy.field("operation").is_some() || copy.at(&["status", "operationState"]).is_some() {
+            status["operationState"] = json!({"phase": "Succeeded"});
+        }
+        copy.set_field("operation", None);
         copy.set_field("status", Some(status));
     }
 

@@ -3,6 +3,7 @@
 //! Each command that moves a change can name it, and is refused if the rollout has gone on to another one.
 
 use jiff::Timestamp;
+use tiphys_model::AgentName;
 use tiphys_model::text::{joined, with_cause};
 
 use crate::readiness::line;
@@ -101,6 +102,8 @@ pub enum Refusal {
     Rejected(u64),
     #[error("a hotfix needs a reason, which the history keeps")]
     NoReason,
+    #[error("the first wave is paused, so no cluster can find the commit")]
+    PausedScout(AgentName),
 }
 
 impl Refusal {
@@ -116,6 +119,9 @@ impl Refusal {
             Self::Rejected(change) => format!(
                 "name the hotfix by its revision, or run `tiphys rollout propose {rollout} --change {change}` first"
             ),
+            Self::PausedScout(scout) => {
+                format!("run `tiphys fleet resume --agent {scout}`, and then this command again")
+            }
             Self::NoOpenWave
             | Self::OtherChange { .. }
             | Self::OtherProposal(_)
@@ -138,6 +144,15 @@ fn listed(numbers: &[u64]) -> String {
 }
 
 impl Command {
+    /// Returns true if this is a hotfix whose commit a scout has yet to find.
+    pub fn needs_scout(&self, state: &State) -> bool {
+        let Self::Hotfix { of: of @ Subject::Revision(_), .. } = self else { return false };
+        match &state.change {
+            Some(change) => !change.revisions.is_empty() && (change.is_rejected() || !change.is(of)),
+            None => !state.revisions.is_empty(),
+        }
+    }
+
     /// Returns the rollout's state after `user` has given this command.
     ///
     /// `policy` is `None` if the rollout is deleted or has a mistake. The commands that need the planner to take steps, and

@@ -9,7 +9,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tiphys_model::Object;
-use tiphys_model::argocd::Application;
 
 pub use self::manifests::{Comparison, Rendering};
 use crate::pinning::Spec;
@@ -129,7 +128,7 @@ impl Step {
         let may_be_reported =
             if next.is_some() { entry.is_reported && entry.late.is_none() } else { entry.formers.len() == 1 };
         let baseline = change.replaces.as_ref().map_or(&state.revisions, |replaced| &replaced.revisions);
-        let original = Spec::of(Application::of(original).spec().json());
+        let original = Spec::of_application(original);
         let problem = if old.floats() {
             Some("the Application had no exact revision before this change")
         } else if may_be_reported && original.pinned(baseline).as_ref() != Some(&old) {

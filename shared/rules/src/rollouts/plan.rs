@@ -21,6 +21,8 @@
 //! 3. **A change is a difference in manifests,** and a user's no holds until they differ. After going back, it holds until a
 //!    user lets a commit in. The module `changes` has this rule.
 //! 4. **A fix can always get in.** A scout looks for newer commits during a change, and they replace one that is stuck.
+//! 5. **Only a rollback takes a cluster back.** One that has followed its branches past its pin keeps that commit. The module
+//!    `followers` has this rule.
 //!
 //! # Writes
 //!
@@ -30,6 +32,7 @@
 
 mod changes;
 mod entries;
+mod followers;
 mod latecomers;
 mod members;
 mod mistakes;
@@ -49,8 +52,9 @@ use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Object, argocd};
 
 use self::members::{Cluster, Held, Members, Orphan};
-use crate::pinning::{Revisions, Spec};
-use crate::readiness::Status;
+use crate::pinning::{DeploymentId, Revisions, Spec};
+use crate::readiness::{Status, deployments};
+use crate::rollout_pin::AgentHold;
 use crate::rollouts::comparison::{Comparisons, Question};
 use crate::rollouts::policy::{Labels, Policy, Rollout};
 use crate::rollouts::record::{At, Entries, Entry, Mode, Phase, State};
@@ -62,12 +66,18 @@ pub struct Application {
     pub object: Arc<Object>,
     original: Spec,
     status: Status,
+    agent_hold: AgentHold,
 }
 
 impl Application {
     pub fn new(object: Arc<Object>) -> Self {
-        let original = Spec::of(argocd::Application::of(&object).spec().json());
-        Self { original, status: Status::of(&object), object }
+        let original = Spec::of_application(&object);
+        Self { original, status: Status::of(&object), agent_hold: AgentHold::of(&object), object }
+    }
+
+    /// Returns the deployment to which the cluster has followed the Application's branches, by its last status.
+    fn followed(&self) -> Option<DeploymentId> {
+        deployments::followed(&self.object, &self.original).map(|spec| spec.deployment_id())
     }
 
     fn created(&self) -> Timestamp {
@@ -81,6 +91,7 @@ pub fn key_of(application: &Object) -> String {
 }
 
 #[derive(Clone, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent of each other")]
 pub struct Agent {
     /// The labels of the agent's cluster Secret.
     pub labels: Labels,
@@ -89,6 +100,8 @@ pub struct Agent {
     /// True if the agent reports that its application controller is stalled.
     pub is_stalled: bool,
     pub is_paused: bool,
+    /// True if the agent says when it has pinned an Application to the commits of its dependencies.
+    pub reports_pins: bool,
 }
 
 /// Rollouts and their records. Clones share the content of each.
@@ -124,16 +137,27 @@ impl Records {
 
     /// The entry with nothing in its spec that rests on a cluster's word alone. `None` if that is not the spec that the cluster gets.
     pub fn without_hearsay(&self, entry: &Entry, original: &Object) -> Option<Entry> {
+        if entry.is_trial_reported && entry.at == At::Pinned {
+            return None;
+        }
         if !entry.is_reported || entry.at != At::Pinned || entry.trial.is_some() {
             return Some(entry.clone());
         }
-        let spec = Spec::of(argocd::Application::of(original).spec().json());
+        let spec = Spec::of_application(original);
         let own = spec.pinned(&self.states.get(&entry.rollout)?.revisions)?;
         // This ignores empty fields, which can change manifests. So the reported spec is not used.
         let is_same = own.sources() == entry.accepted.sources()
             && own.targets() == entry.accepted.targets()
             && own.namespace() == entry.accepted.namespace();
         is_same.then(|| Entry { accepted: own, ..entry.clone() })
+    }
+
+    /// Returns true if an Application is new to this rollout, which has yet to let the agent's cluster deploy it.
+    pub fn awaits_first_change(&self, agent: &AgentName, application: &Object, rollout: &str) -> bool {
+        match self.entry(agent, application) {
+            Some(entry) => entry.rollout == rollout && entry.awaits_first_change(),
+            None => self.awaits_entry(application) && self.selecting(application, None) == Some(rollout),
+        }
     }
 
     /// True if an Application without an entry is about to get one, and must not be sent before.
@@ -192,7 +216,7 @@ pub struct Edit {
     pub entry: Option<Entry>,
 }
 
-/// A request to Argo CD. It is dropped unless the Application's last operation is still the one that started at `last_started`.
+/// A request to Argo CD. A sync or a termination is dropped unless the Application's last operation is still the one that started at `last_started`.
 #[derive(Clone, Debug)]
 pub struct Request {
     pub application: Arc<Application>,
@@ -204,6 +228,8 @@ pub struct Request {
 pub enum Action {
     Sync(Spec),
     Terminate,
+    /// The scout has to look for commits after this time.
+    Refresh(Timestamp),
 }
 
 /// Returns a plan for each rollout that exists or has left something behind, by name.
@@ -240,6 +266,8 @@ struct Planner<'a> {
     /// The new entries, and the edits of orphans. Those of held Applications follow from their drafts.
     edits: Vec<Edit>,
     questions: Vec<Question>,
+    /// Set if the next change needs commits that the scouts have found after this time.
+    refresh_after: Option<Timestamp>,
     notes: Notes,
 }
 
@@ -252,6 +280,8 @@ struct Notes {
     newer: Option<String>,
     /// The revisions of that commit or edit, if a user's no blocks it.
     blocked: Vec<String>,
+    /// True if that commit or edit may have other manifests than the rejected change.
+    may_have_fix: bool,
     /// Why latecomers that are available do not get the accepted change.
     latecomers_wait_for: Option<String>,
     /// The wave whose clusters keep the open change from going on.
@@ -278,6 +308,7 @@ impl<'a> Planner<'a> {
             orphans: members.orphans,
             edits: Vec::new(),
             questions: Vec::new(),
+            refresh_after: None,
             notes: Notes::default(),
         }
     }
@@ -297,6 +328,7 @@ impl<'a> Planner<'a> {
             Mode::Holding => {
                 // Decisions that are stored already are carried out, whatever is wrong with the rollout.
                 self.settle_entries();
+                self.answer_followers();
                 self.hold_new();
                 match ready {
                     Ok(policy) => self.step(policy, memory),

@@ -6,10 +6,13 @@ use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use serde_json::Value;
 use tiphys_model::agent::is_dns_label;
+use tiphys_model::argocd::project_of;
 use tiphys_model::selector::Selector;
+use tiphys_model::text::joined;
 use tiphys_model::{AgentName, Object, value};
 
 use crate::pause::percentile;
+use crate::readiness::evidence::DEFAULT_HEALTH_TIMEOUT;
 use crate::readiness::line;
 use crate::sync::rollout_mark::is_rollout_name;
 
@@ -17,8 +20,6 @@ pub type Labels = BTreeMap<String, String>;
 
 /// The percentage of a wave's clusters that must vote yes, if the spec names none.
 const DEFAULT_QUORUM: i64 = 60;
-/// The default of `healthTimeout`, which is also the default progress deadline of a Deployment.
-pub(crate) const DEFAULT_HEALTH_TIMEOUT: SignedDuration = SignedDuration::from_mins(10);
 
 /// A `ProgressiveRollout` as it was read. It exists even if the spec is invalid, and then has the mistake in place of a policy.
 #[derive(Clone, Debug)]
@@ -27,6 +28,8 @@ pub struct Rollout {
     /// Selects the rollout's Applications. It is read even if another field has a mistake, so that new Applications still wait
     /// for their entries. `None` selects nothing: the selector itself or the rollout's name is invalid.
     pub applications: Option<Selector>,
+    /// The AppProjects to which the selector is confined, or `None` for all. The set is empty if the field has a mistake.
+    projects: Option<BTreeSet<String>>,
     /// The validated spec, or a message with its first mistake and the remedy.
     pub policy: Result<Policy, String>,
 }
@@ -80,6 +83,7 @@ pub struct Wave {
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct WrittenSpec {
     applications: LabelSelector,
+    projects: Option<BTreeSet<String>>,
     waves: Vec<WrittenWave>,
     quorum: Option<i64>,
     soak: Option<String>,
@@ -146,6 +150,8 @@ enum Mistake {
     Unreadable { field: String, message: String },
     #[error("spec.waves is empty: list at least one wave")]
     NoWaves,
+    #[error("spec.projects is empty: list at least one AppProject, or remove the field to allow all")]
+    NoProjects,
     #[error("spec.waves[{index}].{mistake}")]
     InWave { index: usize, mistake: Box<Self> },
     #[error("two waves have the name {0}: rename one")]
@@ -177,18 +183,31 @@ impl Rollout {
     pub fn new(name: &str, created: Timestamp, spec: &Value) -> Self {
         if !is_rollout_name(name) {
             let mistake = "its name has more than 63 characters: give it a shorter one".to_owned();
-            return Self { created, applications: None, policy: Err(mistake) };
+            return Self { created, applications: None, projects: None, policy: Err(mistake) };
         }
         let selector = LabelSelector::deserialize(&spec["applications"]).ok();
         let applications = selector.and_then(|selector| selector.parse("spec.applications").ok());
         let policy = WrittenSpec::read(spec).and_then(WrittenSpec::check);
-        Self { created, applications, policy: policy.map_err(|mistake| line(&mistake.to_string())) }
+        let projects = Option::deserialize(&spec["projects"]).unwrap_or_else(|_| Some(BTreeSet::new()));
+        Self { created, applications, projects, policy: policy.map_err(|mistake| line(&mistake.to_string())) }
     }
 
     pub fn selects(&self, application: &Object) -> bool {
         let none = Labels::new();
         let labels = application.metadata.labels.as_ref().unwrap_or(&none);
         self.applications.as_ref().is_some_and(|selector| selector.matches(labels))
+            && self.projects.as_ref().is_none_or(|projects| projects.contains(project_of(application)))
+    }
+
+    /// Says that the `selected` Applications are in several AppProjects, in words that can follow the rollout's name. Returns `None`
+    /// if they are not, or if the spec names its projects.
+    pub fn projects_warning<'a>(&self, selected: impl Iterator<Item = &'a Object>) -> Option<String> {
+        if self.projects.is_some() {
+            return None;
+        }
+        let projects: BTreeSet<&str> = selected.map(project_of).collect();
+        (projects.len() > 1)
+            .then(|| format!("selects Applications of several AppProjects ({})", line(&joined(projects, ""))))
     }
 }
 
@@ -203,6 +222,9 @@ impl WrittenSpec {
     /// Validates the spec and fills in its defaults. Stops at the first mistake.
     fn check(self) -> Result<Policy, Mistake> {
         self.applications.parse("spec.applications")?;
+        if self.projects.is_some_and(|projects| projects.is_empty()) {
+            return Err(Mistake::NoProjects);
+        }
         if self.waves.is_empty() {
             return Err(Mistake::NoWaves);
         }

@@ -17,6 +17,9 @@ pub struct Report {
     pub state: Stage,
     /// Why no change can begin or go on. If this is set, the rollout's condition `Ready` is false.
     pub problem: Option<Problem>,
+    /// The risks in the setup of a rollout that do not stop it, each with its remedy.
+    #[serde(default)]
+    pub warnings: Vec<String>,
     /// The change in progress, or else the last one.
     pub change: Option<Change>,
     /// Why the change in progress does not go on, or why the next one has not begun. It is unset if the newest change has ended,
@@ -124,6 +127,18 @@ pub struct Approval {
 }
 
 impl Report {
+    /// Returns true if each cluster of the first wave is paused or offline, so that none can find a new commit.
+    pub(crate) fn lacks_scout(&self) -> bool {
+        self.waves.first().is_some_and(|wave| wave.clusters.iter().all(|it| it.is_paused || it.is_offline))
+    }
+
+    /// Returns the cluster that has to be resumed for a new commit to be found, if there is one.
+    pub fn paused_scout(&self) -> Option<&AgentName> {
+        let paused = self.waves.first()?.clusters.iter().filter(|cluster| cluster.is_paused);
+        let best = paused.min_by_key(|cluster| (cluster.is_offline, !cluster.is_scout))?;
+        self.lacks_scout().then_some(&best.agent)
+    }
+
     /// Returns the state of the change that deploys a commit, digest or version, or `None` if the rollout has not seen that
     /// revision. The rollout never sees a commit that another one follows before a scout looks.
     pub fn state_of(&self, revision: &str) -> Option<Stage> {
@@ -243,6 +258,12 @@ pub struct Cluster {
     /// True if the cluster is a scout: it follows the branches, so that the rollout notices new commits. During a change, it
     /// does so only for a moment at a time.
     pub is_scout: bool,
+    /// True if a pause keeps new pins from the cluster.
+    #[serde(default)]
+    pub is_paused: bool,
+    /// True if the cluster is disconnected, or its application controller is stalled.
+    #[serde(default)]
+    pub is_offline: bool,
 }
 
 /// A vote on a change. A cluster votes no if one of its Applications does, and yes only if all of them do.

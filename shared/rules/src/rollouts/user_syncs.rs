@@ -8,7 +8,8 @@ use tiphys_model::argocd::overlay::{Failure, FailureKind};
 use tiphys_model::argocd::{Application, SyncOperation, annotation};
 
 use crate::pinning::{SourcesFingerprint, Spec, is_full_hash, is_named, short};
-use crate::readiness::Status;
+use crate::readiness::{Status, deployments};
+use crate::rollout_pin::Purpose;
 use crate::rollouts::plan::key_of;
 use crate::rollouts::record::{At, Entry, Phase, State};
 
@@ -42,6 +43,29 @@ pub fn refusal(original: &Object, entry: &Entry, state: &State) -> Option<Failur
     Some(Failure { kind: FailureKind::Pinned, detail })
 }
 
+/// Returns true if a sync would deploy nothing, because the cluster runs the spec to which `entry` confines it.
+pub fn is_futile(original: &Object, entry: &Entry) -> bool {
+    if matches!(entry.at, At::Scout | At::Released) {
+        return false;
+    }
+    if entry.awaits_first_change() {
+        return true;
+    }
+    let pinned = entry.pinned();
+    let status = Status::of(original);
+    // A status does not show the sync policy, which a user or a hotfix may have changed.
+    let is_automation_off = pinned.is_automated() && !Spec::of_application(original).is_automated();
+    let has_edit = entry.purpose == Some(Purpose::Hotfix) && entry.has_accepted_edit();
+    if is_automation_off || has_edit || status.failure().is_some() {
+        return false;
+    }
+    if status.is_about(pinned) {
+        status.is_synced(pinned)
+    } else {
+        deployments::last_begun(original, pinned).as_ref() == Some(pinned)
+    }
+}
+
 /// Names the first part of a sync that the entry's pinned spec would not deploy, or returns `None` if it has none.
 fn other_content(original: &Object, sync: SyncOperation<'_>, entry: &Entry, state: &State) -> Option<String> {
     let pinned = entry.pinned();
@@ -54,7 +78,7 @@ fn other_content(original: &Object, sync: SyncOperation<'_>, entry: &Entry, stat
         return Some("a source with other settings".to_owned());
     }
 
-    let own_spec = Spec::of(Application::of(original).spec().json());
+    let own_spec = Spec::of_application(original);
     let status = Status::of(original);
     let compared = status.revisions_of(pinned);
     let change = pinned_change(entry, state);
@@ -65,6 +89,7 @@ fn other_content(original: &Object, sync: SyncOperation<'_>, entry: &Entry, stat
             state.unchanged.iter().any(|it| Some(it.change) == change && is_named(&it.revision, requested));
         // A tag is not pinned to its commit or digest, which only the cluster's comparison tells.
         let is_tagged = !is_full_hash(target)
+            && !pinned.follows(index, target)
             && match compared {
                 Some(revisions) => revisions.get(index).is_some_and(|revision| revision == requested),
                 None => is_full_hash(requested) && sources.targets.get(index) == Some(target),

@@ -1,10 +1,10 @@
 //! Says whether a rollout keeps a commit or an edit from one Application, and why. Pure.
 
 use tiphys_model::Object;
-use tiphys_model::argocd::Application;
 
 use crate::pinning::Spec;
 use crate::rollouts::record::{At, Change, Entry, Phase, State};
+use crate::rollouts::report::{Report, Stage};
 
 /// A rollout's part of the answer to why a change has not arrived.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub fn of(original: &Object, entry: &Entry, state: &State) -> Option<RolloutWait
     if matches!(entry.at, At::Scout | At::Released) {
         return None;
     }
-    let own = Spec::of(Application::of(original).spec().json());
+    let own = Spec::of_application(original);
     let lacking = state.change.as_ref().and_then(|change| lacking_change(&own, entry, change));
     let has_new_branch =
         lacking.is_some() && !state.revisions.is_empty() && own.pinned(&state.revisions).is_none();
@@ -33,13 +33,37 @@ pub fn of(original: &Object, entry: &Entry, state: &State) -> Option<RolloutWait
         None if entry.late.is_some() && !entry.is_catching_up() => {
             "has yet to give this latecomer the accepted change".to_owned()
         }
+        None if entry.awaits_first_change() => "keeps this new Application for its next change".to_owned(),
         None if !own.is_pinned_as(entry.pinned()) => "keeps the last edit for its next change".to_owned(),
         None if has_seen_commit => "keeps a newer commit for its next change".to_owned(),
         None => return None,
     };
+    Some(RolloutWait { reason: reason(entry, &cause), has_new_branch })
+}
+
+/// Says why the commits of an Application's branches do not become changes, or returns `None` if nothing is in their way. Git may
+/// have no new commit, so this is an answer for commands, and does not belong in a status.
+pub fn of_next_commit(original: &Object, entry: &Entry, report: &Report) -> Option<RolloutWait> {
+    if matches!(entry.at, At::Scout | At::Released) || !Spec::of_application(original).floats() {
+        return None;
+    }
+    let cause = if let Some(problem) = &report.problem {
+        format!("is not ready: {}", problem.message)
+    } else if report.lacks_scout() {
+        "sees no new commits, because its first wave is paused or offline".to_owned()
+    } else if !report.blocked.is_empty() {
+        "blocks a newer commit after a user's rejection".to_owned()
+    } else if report.state == Stage::Progressing {
+        return None;
+    } else {
+        format!("has yet to begin its next change: {}", report.waiting_for.as_ref()?)
+    };
+    Some(RolloutWait { reason: reason(entry, &cause), has_new_branch: false })
+}
+
+fn reason(entry: &Entry, cause: &str) -> String {
     let rollout = &entry.rollout;
-    let reason = format!("rollout {rollout} {cause}; `tiphys rollout status {rollout}` names the next step");
-    Some(RolloutWait { reason, has_new_branch })
+    format!("rollout {rollout} {cause}; `tiphys rollout status {rollout}` names the next step")
 }
 
 /// Says why the cluster lacks a change that is not accepted, or returns `None` if it does not.
@@ -56,8 +80,8 @@ fn lacking_change(own: &Spec, entry: &Entry, change: &Change) -> Option<String> 
     }
     match change.phase {
         Phase::Capturing | Phase::Open => Some(format!("has yet to give this cluster change {number}")),
-        Phase::Rejected => Some(format!("has rejected change {number}")),
-        Phase::RolledBack => Some(format!("has rolled back change {number}")),
+        Phase::Rejected => Some(format!("has rejected change {number}, and waits for a fix")),
+        Phase::RolledBack => Some(format!("has rolled back change {number}, and waits for a fix")),
         Phase::Accepted => None,
     }
 }

@@ -44,6 +44,7 @@ pub fn role(key: &str) -> AnnotationRole {
         | annotation::CHECKSUMS
         | annotation::COPIED_KEYS
         | annotation::WANTED_SPEC
+        | annotation::HELD_FOR
         | annotation::FIRST_UID => AnnotationRole::ObjectState,
         // Argo CD matches objects to Applications by name only. If copies had this annotation, deleting an Application
         // of the cluster could delete copies that belong to an Application of the same name at the control plane.

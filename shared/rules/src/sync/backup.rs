@@ -24,7 +24,7 @@ const RESTORE_WINDOW: SignedDuration = SignedDuration::from_hours(24);
 /// but cannot be restored.
 const MAX_BACKUP_SIZE: usize = 128 * 1024;
 /// Annotations that only copies have.
-pub const COPY_ANNOTATIONS: [&str; 10] = [
+pub const COPY_ANNOTATIONS: [&str; 11] = [
     annotation::SOURCE_UID,
     annotation::PRINCIPAL_UID,
     annotation::AGENT,
@@ -33,6 +33,7 @@ pub const COPY_ANNOTATIONS: [&str; 10] = [
     annotation::CHECKSUMS,
     annotation::COPIED_KEYS,
     annotation::WANTED_SPEC,
+    annotation::HELD_FOR,
     annotation::OPERATION_TAKEN,
     annotation::REPLACED,
 ];

@@ -56,6 +56,8 @@ pub enum Feature {
     ClosedProjects,
     /// A managed agent keeps the order that the annotation `tiphys.io/depends-on` asks for. Other agents ignore it.
     DependsOn,
+    /// A managed agent reads the purpose of a rollout's pin, and reports the pins that it holds in its place.
+    ReportedPins,
     /// The agent reports the pauses that it follows before it is told of any, and the syncs that go on in its cluster.
     PauseWitness,
     /// The agent says when it cannot use its cluster's API server.
@@ -152,7 +154,7 @@ mod tests {
     #[test]
     fn released_names_are_kept_and_others_ignored() {
         let released = "refusals,resync,quiet-statuses,tunnel,endings,impersonation,control,no-control,pings,rare-resyncs,\
-                        operation-names,excluding-projects,closed-projects,depends-on,pause-witness,cluster-health,runner,keys,\
+                        operation-names,excluding-projects,closed-projects,depends-on,reported-pins,pause-witness,cluster-health,runner,keys,\
                         exports,git-trust,settings,cluster-facts,own-windows,uses,messages,message-sink,manifests";
         assert_eq!(Features::parse(&format!("time-travel, {released}")).to_metadata(), released);
         assert_eq!(Features::all().to_metadata(), released, "add the name of each new feature");

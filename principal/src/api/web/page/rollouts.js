@@ -68,13 +68,15 @@ function lastChanges(name, changes, now) {
     changes.length > listed.length && h("p", "dim", h("code", null, `tiphys rollout history ${name}`), ` shows all ${changes.length}`));
 }
 
-function rollout({ name, state, problem, change, waiting_for: waitingFor, waves, newer, accepted, remedies, history }, now) {
+function rollout(report, now) {
+  const { name, state, problem, warnings, change, waiting_for: waitingFor, waves, newer, accepted, remedies, history } = report;
   return h("article", null,
     h("h3", null, name, " ", pill(state.replace("-", " "), STATE[state] ?? "dim"), " ",
       change && h("small", null, `change ${change.number}: ${change.summary} · ${ago(change.since, now)}`)),
     problem && h("p", "bad", `Not ready: ${problem.message}`),
     change?.reason && h("p", "bad", change.reason),
     waitingFor && h("p", "dim", `Next: ${waitingFor}`),
+    warnings?.length > 0 && h("p", "warn", `Warning: ${warnings.join("; ")}`),
     newer && h("p", "warn", `Newer: ${newer}`),
     rolloutDiff(name, change),
     ofAccepted(accepted),

@@ -1,8 +1,6 @@
 //! Examples for the rules in the documentation of the order, and for its mistakes and limits.
 
 use super::*;
-use crate::pinning::Revisions;
-use crate::readiness::Status;
 
 const PAIR: [(&str, &str); 2] = [("db", ""), ("web", "db")];
 const CHAIN: [(&str, &str); 3] = [("db", ""), ("api", "db"), ("web", "api")];
@@ -124,18 +122,19 @@ fn sync_by_a_user_passes_and_is_not_undone() {
 fn sync_without_a_revision_is_pinned_where_it_ends() {
     let mut cluster = Cluster::running(&PAIR).with_broken_db();
     cluster.push(&["db"]);
-    assert!(cluster.order.on_operation(&key("web"), Operation::new(&json!({"sync": {}}))));
-    cluster.write(&key("web"));
+    cluster.request_sync("web", json!({"sync": {}}));
     cluster.run(ENOUGH);
     assert_eq!(cluster.target("web"), commit(2));
 }
 
 #[test]
-fn dry_run_and_automated_sync_pass_nothing() {
+fn dry_selective_and_automated_syncs_pass_nothing() {
     let mut cluster = Cluster::running(&PAIR).with_broken_db();
-    for operation in
-        [json!({"sync": {"dryRun": true}}), json!({"sync": {}, "initiatedBy": {"automated": true}})]
-    {
+    for operation in [
+        json!({"sync": {"dryRun": true}}),
+        json!({"sync": {"resources": [{"kind": "ConfigMap", "name": "flags"}]}}),
+        json!({"sync": {}, "initiatedBy": {"automated": true}}),
+    ] {
         assert!(!cluster.order.on_operation(&key("web"), Operation::new(&operation)));
         cluster.write(&key("web"));
         assert_eq!(cluster.target("web"), commit(0));
@@ -271,6 +270,7 @@ fn mistake_is_named_and_changes_nothing() {
         ("db, bd", "depends on bd, which is no Application of this cluster"),
         ("web", "api → web → api"),
         ("api", "api → api"),
+        (&"db,".repeat(501), "has more than 500 dependencies"),
     ] {
         let mut cluster = Cluster::running(&CHAIN);
         let before = cluster.spec("api").clone();
@@ -421,20 +421,75 @@ fn copy_of_another_original_is_kept_only_if_it_is_the_same() {
 }
 
 #[test]
-fn pinned_dependent_on_a_scout_stands_for_its_commit() {
-    let cluster = Cluster::running(&PAIR);
-    let mut original = application("web", "db");
-    original.status.clone_from(&cluster.copy("web").status);
-    let spec = spec_of(&original);
-    let at =
-        |number| -> Revisions { spec.branches().flatten().map(|branch| (branch, commit(number))).collect() };
-    let found = |original: &Object| found_by_scout(original, &spec, &Status::of(original), &at(1));
-    assert_eq!(found(&original), Some(at(0)));
+fn dependency_restored_by_hand_holds_across_a_restart() {
+    let mut cluster = Cluster::running(&PAIR);
+    cluster.release(&["db"]);
+    cluster.run(3);
+    let ended = json!({"phase": "Succeeded", "finishedAt": Timestamp::UNIX_EPOCH, "syncResult": {"revision": commit(1)}});
+    cluster.copies.get_mut(&key("db")).unwrap().edit_status(|status| status["operationState"] = ended);
+    cluster.plan();
+    cluster.copies.get_mut(&key("db")).unwrap().edit_status(|status| {
+        status["sync"]["status"] = json!("OutOfSync");
+        status["health"]["status"] = json!("Healthy");
+    });
+    for _ in ["before the restart", "after it"] {
+        for _ in 0..ENOUGH {
+            cluster.plan();
+            cluster.flush();
+            cluster.wait(1);
+        }
+        assert_eq!(cluster.target("web"), commit(0));
+        assert!(cluster.condition("web").contains("waits for db, which has drifted"));
+        cluster.restart();
+    }
+}
 
-    let mut waiting = original.clone();
-    tiphys_model::argocd::add_condition(&mut waiting, condition(WAITING_FOR_DEPENDENCY, "waits"));
-    assert_eq!(found(&waiting), Some(at(1)));
+#[test]
+fn dependent_keeps_its_pin_if_dependency_leaves_the_branch() {
+    let mut cluster = Cluster::running(&[("db", ""), ("cache", ""), ("web", "db cache")]).with_broken_db();
+    cluster.edit("db", |it| it.data["spec"]["source"]["targetRevision"] = json!(commit(0)));
+    cluster.run(ENOUGH);
+    cluster.restart();
+    cluster.release(&[]);
+    cluster.run(ENOUGH);
+    assert_eq!(cluster.commits("web"), [0]);
+    assert!(cluster.condition("web").contains("waits for db, which has left the branch"));
 
-    original.annotate(annotation::DEPENDS_ON, "");
-    assert_eq!(found(&original), None);
+    cluster.edit("db", |it| it.data["spec"]["source"]["targetRevision"] = json!(BRANCH));
+    cluster.run(ENOUGH);
+    assert_eq!(cluster.commits("web"), [0, 2]);
+}
+
+#[test]
+fn dependency_named_again_after_leaving_causes_a_warning() {
+    let mut cluster = Cluster::running(&PAIR).with_broken_db();
+    cluster.edit("db", |it| it.data["spec"]["source"]["targetRevision"] = json!(commit(0)));
+    for names in ["", "db"] {
+        cluster.edit("web", |it| it.annotate(annotation::DEPENDS_ON, names));
+        cluster.run(ENOUGH);
+    }
+    assert_eq!(cluster.commits("web"), [0, 1]);
+    assert!(cluster.condition("web").starts_with("DependencyWarning: new commits do not wait for db"));
+}
+
+#[test]
+fn withdrawn_sync_takes_its_pin_along() {
+    let mut cluster = Cluster::running(&PAIR).with_broken_db();
+    cluster.request_sync("web", json!({"sync": {"revision": commit(1)}}));
+    assert_eq!(cluster.target("web"), commit(1));
+    cluster.copies.get_mut(&key("web")).unwrap().set_field("operation", None);
+    cluster.run(ENOUGH);
+    assert_eq!(cluster.commits("web"), [0]);
+}
+
+#[test]
+fn dependent_of_another_project_delays_a_deletion_briefly() {
+    let mut cluster = Cluster::running(&PAIR);
+    cluster.delete("web", &[CASCADE]);
+    cluster.copies.get_mut(&key("web")).unwrap().data["spec"]["project"] = json!("pay");
+    cluster.delete("db", &[CASCADE]);
+    cluster.run(30);
+    assert_eq!(cluster.deleting(), ["web"]);
+    cluster.run(10);
+    assert_eq!(cluster.deleting(), ["db", "web"]);
 }

@@ -10,9 +10,9 @@ use tiphys_model::text::{counted, joined};
 use super::members::Held;
 use super::waves::Stuck;
 use super::{Planner, RolloutMemory};
-use crate::pinning::{Revisions, Spec, is_named, short};
+use crate::pinning::{DeploymentId, Revisions, Spec, is_named, short};
 use crate::rollouts::comparison::{ComparisonResult, Comparisons, Question};
-use crate::rollouts::record::{Change, Hotfix, Next, Phase, Subject, Unchanged, keep_last};
+use crate::rollouts::record::{At, Change, Hotfix, Newcomer, Next, Phase, Subject, Unchanged, keep_last};
 
 /// A change is captured when the originals have been still for this long: an ApplicationSet updates them one by one, and the first
 /// wave must not miss its part.
@@ -58,6 +58,8 @@ struct Captured {
     id: String,
     /// The spec of each Application, by its key.
     specs: BTreeMap<String, Spec>,
+    /// The deployment that each Application of a scout had at that time, which is therefore not newer than the change.
+    followed: BTreeMap<String, DeploymentId>,
 }
 
 impl Memory {
@@ -71,6 +73,8 @@ struct Candidate {
     revisions: Revisions,
     /// The spec of each held Application, in the planner's order.
     specs: Vec<Spec>,
+    /// Set if a branch may have a newer commit that no scout can see.
+    why_commits_are_missed: Option<String>,
 }
 
 impl Candidate {
@@ -107,6 +111,11 @@ impl<'a> Planner<'a> {
                 return;
             }
         };
+        self.notes.waiting_for.clone_from(&candidate.why_commits_are_missed);
+        if candidate.why_commits_are_missed.is_some() && self.needs_fresh_look(&candidate) {
+            memory.gathering = None;
+            return;
+        }
         let is_requested = self.state.is_proposed || self.is_hotfix(&candidate);
         let difference = if is_requested || self.phase() == Some(Phase::Capturing) {
             Difference::Changed
@@ -127,11 +136,69 @@ impl<'a> Planner<'a> {
                 }
                 self.notes.waiting_for = Some(format!("a change begins: {summary}"));
                 // A hotfix must not miss the Applications that an ApplicationSet updates last.
-                if is_still || self.state.is_proposed || (is_requested && !self.has_edited_originals()) {
+                let is_due =
+                    is_still || self.state.is_proposed || (is_requested && !self.has_edited_originals());
+                if !is_due && self.needs_fresh_look(&candidate) {
+                    self.refresh_after = memory.gathering.as_ref().map(|gathering| gathering.last);
+                } else if is_due && !is_requested && self.is_accepted_already(&candidate) {
+                    self.admit_without_change(candidate);
+                } else if is_due {
                     self.begin(candidate, summary, memory);
                 }
             }
         }
+    }
+
+    /// Returns true if a cluster may have or need a commit that is newer than the scouts' last poll of Git.
+    fn needs_fresh_look(&self, candidate: &Candidate) -> bool {
+        let scouts = self.held().filter(|held| held.stored.at != At::Pinned);
+        let mut known: BTreeSet<&String> = scouts.flat_map(|held| held.entry.accepted.targets()).collect();
+        known.extend(self.state.revisions.values());
+        self.held().zip(&candidate.specs).any(|(held, spec)| {
+            let entry = &held.entry;
+            let is_new = entry.newcomer.is_some() && !entry.accepted.floats();
+            let mut targets = entry.pinned().targets().iter().zip(spec.targets());
+            let has_own_commit = targets.any(|(own, next)| own != next && !known.contains(own));
+            is_new
+                || entry.is_trial_reported
+                || (entry.is_reported
+                    && entry.at == At::Pinned
+                    && has_own_commit
+                    && held.application.original.floats())
+        })
+    }
+
+    /// Returns true if the candidate has the accepted commits and specs, and differs only by clusters that have waited to learn that.
+    fn is_accepted_already(&self, candidate: &Candidate) -> bool {
+        let is_accepted = |(held, spec): (&Held<'a>, &Spec)| {
+            let entry = &held.entry;
+            let is_new_cluster = entry.newcomer == Some(Newcomer::Cluster) && entry.late.is_none();
+            let has_spec = entry.newest_accepted() == spec
+                || (is_new_cluster && entry.accepted == spec.without_automated_sync());
+            has_spec && (entry.is_trial_reported || !self.has_stray_trial(held))
+        };
+        self.is_settled() && self.held().zip(&candidate.specs).all(is_accepted)
+    }
+
+    fn admit_without_change(&mut self, candidate: Candidate) {
+        let all = self.clusters.iter_mut().flat_map(|cluster| &mut cluster.held);
+        for (held, spec) in all.zip(candidate.specs) {
+            let entry = &mut held.entry;
+            if entry.late.is_none() && (entry.newcomer.is_some() || entry.is_trial_reported) {
+                entry.admit(spec, &held.application.original, self.state.accepted());
+            }
+        }
+    }
+
+    /// Returns true unless the newest change is in progress or rejected.
+    fn is_settled(&self) -> bool {
+        matches!(self.phase(), None | Some(Phase::Accepted))
+    }
+
+    /// Returns true if a user waits for a change with the newest commit.
+    pub(super) fn is_newest_requested(&self) -> bool {
+        let is_found = |hotfix: &Hotfix| self.state.accepted().is_some_and(|change| change.is(&hotfix.of));
+        self.state.is_proposed || self.requested_hotfix().is_some_and(|hotfix| !is_found(hotfix))
     }
 
     /// Returns the candidate with the revisions that the scouts report, or the reason why that is not known.
@@ -142,22 +209,26 @@ impl<'a> Planner<'a> {
         if self.has_edits() || self.clusters.iter().any(|cluster| !cluster.new.is_empty()) {
             return Err("the records of the clusters are being written".to_owned());
         }
-        self.candidate(self.resolve()?).ok_or_else(|| {
-            let has_canary = self.clusters.iter().any(|it| it.wave == Some(0) && it.is_available());
-            let why = if self.phase() == Some(Phase::RolledBack) && has_canary {
-                "the scout looks for commits when its rollback has ended"
-            } else {
-                "no cluster of the first wave is connected and not paused"
-            };
-            why.to_owned()
-        })
+        let found = self.resolve()?;
+        let candidate = self.candidate(found.revisions);
+        candidate
+            .map(|it| Candidate { why_commits_are_missed: found.why_commits_are_missed, ..it })
+            .ok_or_else(|| {
+                let has_canary = self.clusters.iter().any(|it| it.wave == Some(0) && it.is_available());
+                let why = if self.phase() == Some(Phase::RolledBack) && has_canary {
+                    "the scout looks for commits when its rollback has ended"
+                } else {
+                    "no cluster of the first wave is connected and not paused"
+                };
+                why.to_owned()
+            })
     }
 
     /// Returns `None` if the revision of a branch is missing.
     fn candidate(&self, revisions: Revisions) -> Option<Candidate> {
         let specs =
             self.held().map(|held| held.application.original.pinned(&revisions)).collect::<Option<_>>()?;
-        Some(Candidate { revisions, specs })
+        Some(Candidate { revisions, specs, why_commits_are_missed: None })
     }
 
     /// Looks for commits and edits that are newer than the open change, of which `next` is the draft. They replace it if it is
@@ -261,7 +332,8 @@ impl<'a> Planner<'a> {
     }
 
     fn differs(&self, held: &Held<'a>, spec: &Spec) -> bool {
-        self.reference(held) != spec || self.has_stray_trial(held)
+        let is_new = self.is_settled() && held.entry.newcomer.is_some() && held.entry.late.is_none();
+        self.reference(held) != spec || self.has_stray_trial(held) || is_new
     }
 
     /// Returns true if an original differs from its reference by more than the revisions of its branches.
@@ -271,8 +343,7 @@ impl<'a> Planner<'a> {
 
     /// Returns true if a cluster has a trial that belongs to no change, as after a restore. Only a new change can settle it.
     fn has_stray_trial(&self, held: &Held<'a>) -> bool {
-        let is_settled = matches!(self.phase(), None | Some(Phase::Accepted));
-        is_settled && held.entry.trial.is_some() && held.entry.late.is_none()
+        self.is_settled() && held.entry.trial.is_some() && held.entry.late.is_none()
     }
 
     /// Returns the comparison of manifests that decides about an Application, or `None` if none can.
@@ -280,11 +351,13 @@ impl<'a> Planner<'a> {
         let original = &held.application.original;
         let old = self.reference(held);
         // A user's edit is a change whatever it renders. It ends a user's no only if it renders something else.
-        let is_comparable = (has_veto || original.is_pinned_as(old)) && !self.has_stray_trial(held);
+        let is_comparable =
+            (has_veto || original.is_pinned_as(old)) && !self.has_stray_trial(held) && old != spec;
         // The control plane must not render a spec that only a cluster has named.
         let is_hearsay = held.entry.is_reported
             && *old == held.entry.accepted
             && original.pinned(&self.state.revisions).as_ref() != Some(old);
+        let is_hearsay = is_hearsay || (held.entry.is_trial_reported && old == held.entry.pinned());
         let can_render = matches!(self.snapshot.comparisons, Comparisons::Answered(_)) && !old.floats();
         (can_render && is_comparable && !is_hearsay).then(|| Question {
             agent: held.agent.clone(),
@@ -316,6 +389,7 @@ impl<'a> Planner<'a> {
             let summary = self.summary(candidate);
             self.notes.newer =
                 Some(format!("{summary} is blocked: {} has rejected change {number}, and {why}", veto.user));
+            self.notes.may_have_fix = difference == Difference::Vetoed;
             let exact = self.exact_revisions(candidate);
             self.notes.blocked = candidate.revisions.values().chain(exact.values()).cloned().collect();
         }
@@ -341,7 +415,7 @@ impl<'a> Planner<'a> {
         for held in self.held() {
             // The entries change while another principal is capturing.
             let change = held.entry.next.as_ref().map(|next| &next.change);
-            (held.key, &held.application.original, change).hash(&mut hasher);
+            (held.key, &held.application.original, change, held.entry.is_trial_reported).hash(&mut hasher);
         }
         let originals = hasher.finish();
         let now = self.now;
@@ -377,8 +451,14 @@ impl<'a> Planner<'a> {
             hotfix: None,
             is_superseded: false,
         };
+        let scouts = self.held().filter(|held| held.stored.at == At::Scout);
+        let followed =
+            scouts.filter_map(|held| Some((held.key.to_owned(), held.application.followed()?))).collect();
         let specs = self.held().map(|held| held.key.to_owned()).zip(candidate.specs).collect();
-        *memory = Memory { captured: Some(Captured { id: change.id.clone(), specs }), ..Memory::default() };
+        *memory = Memory {
+            captured: Some(Captured { id: change.id.clone(), specs, followed }),
+            ..Memory::default()
+        };
         self.next.begin(change);
     }
 
@@ -390,6 +470,9 @@ impl<'a> Planner<'a> {
             let Some(spec) = captured.specs.get(held.key) else { continue };
             if held.entry.next_of(change).is_some() {
                 continue;
+            }
+            if let Some(behind) = captured.followed.get(held.key).filter(|it| **it != spec.deployment_id()) {
+                held.entry.replaces = Some(behind.clone());
             }
             let failure = if change.is_retry { held.application.status.failure() } else { None };
             held.entry.next = Some(Next {

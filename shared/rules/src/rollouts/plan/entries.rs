@@ -3,12 +3,15 @@
 use std::collections::{BTreeSet, HashMap};
 
 use jiff::SignedDuration;
+use tiphys_model::AgentName;
+use tiphys_model::object::ObjectExt as _;
 
 use super::members::{Cluster, Held, Member, Orphan};
 use super::{Edit, Planner, Records};
 use crate::pinning::{Digest, Spec};
-use crate::readiness;
-use crate::rollouts::record::{At, Change, Entry, Mode, Next, Phase, State};
+use crate::readiness::deployments;
+use crate::rollout_pin::Purpose;
+use crate::rollouts::record::{At, Change, Entry, Mode, Newcomer, Next, Phase, State};
 
 /// A sync that a pin has caused counts for `maxParallel` at most this long, so that a stuck one leaves no cluster unheld.
 const PIN_SYNC_TIME: SignedDuration = SignedDuration::from_mins(1);
@@ -22,9 +25,14 @@ const ORPHAN_TIME: SignedDuration = SignedDuration::from_hours(24);
 fn settle(entry: &mut Entry, state: &State, original: Option<&Spec>) {
     let Some(change) = &state.change else { return };
     if change.phase == Phase::Accepted {
+        let lacks_change = entry.next_of(change).is_some() || entry.late.is_some();
         entry.accept(change);
-        if change.hotfix.is_some() {
+        if let Some(hotfix) = &change.hotfix {
             entry.catch_up();
+            // A cluster that has been given the change as a step may still wait for a dependency.
+            if lacks_change || (entry.at == At::Pinned && entry.since < hotfix.time) {
+                entry.purpose = Some(Purpose::Hotfix);
+            }
         }
     }
     for undone in state.undone() {
@@ -40,9 +48,20 @@ fn settle(entry: &mut Entry, state: &State, original: Option<&Spec>) {
         let is_withdrawn = (has_change || !entry.is_catching_up()) && entry.withdraw();
         // A user's sync may have given a scout the rejected commit again.
         let may_have_it = entry.at == At::Scout || (entry.at == At::Preview && entry.since < change.since);
+        if entry.at == At::Scout {
+            entry.mark_as_rollback();
+        }
         if is_withdrawn || may_have_it {
             entry.at = At::Pinned;
         }
+    }
+}
+
+fn settle_held(held: &mut Held<'_>, state: &State) {
+    settle(&mut held.entry, state, Some(&held.application.original));
+    // A rollback replaces whatever the scout has followed its branches to.
+    if held.stored.at == At::Scout && held.entry.at == At::Pinned {
+        held.entry.replaces = held.application.followed();
     }
 }
 
@@ -54,6 +73,8 @@ struct Precedents<'b> {
     are_originals_captured: bool,
     /// The sources that some cluster deploys with automated sync.
     proven: BTreeSet<Digest>,
+    /// The sets of files that some cluster reads, and that the accepted commits therefore have.
+    existing_files: BTreeSet<Digest>,
     /// For each original spec, an entry that has accepted a change of it.
     twins: HashMap<&'b Spec, &'b Entry>,
 }
@@ -63,12 +84,12 @@ impl<'a> Planner<'a> {
     pub(super) fn settle_entries(&mut self) {
         let selected = self.clusters.iter_mut().flat_map(|cluster| &mut cluster.held);
         for held in selected {
-            settle(&mut held.entry, self.state, Some(&held.application.original));
+            settle_held(held, self.state);
         }
         // An Application that is not selected stays as it is, so it can go back, but gets nothing new.
         if self.phase() == Some(Phase::RolledBack) {
             for held in &mut self.unselected {
-                settle(&mut held.entry, self.state, Some(&held.application.original));
+                settle_held(held, self.state);
             }
         }
     }
@@ -92,13 +113,12 @@ impl<'a> Planner<'a> {
                 room = left;
             }
             // A cluster that joins gets the fleet's workloads. A workload that is new to the fleet is a change.
-            let is_young =
-                |held: &Held<'_>| self.now.duration_since(held.application.created()) < JOINING_TIME;
-            let is_joining = cluster.held.iter().all(is_young);
+            let is_young = |held: &Held<'_>| {
+                self.now.duration_since(held.application.created()) < JOINING_TIME && !held.stored.is_reported
+            };
+            let kind = if cluster.held.iter().all(is_young) { Newcomer::Cluster } else { Newcomer::Workload };
             for member in new() {
-                let is_known =
-                    is_joining || precedents.proven.contains(&member.application.original.sources());
-                let entry = self.new_entry(member, &precedents, is_known);
+                let entry = self.new_entry(member, &precedents, kind);
                 edits.push(Edit {
                     agent: member.agent.clone(),
                     key: member.key.to_owned(),
@@ -123,11 +143,13 @@ impl<'a> Planner<'a> {
         // Without any held Application, nothing shows whether the originals still have a rejected edit.
         let is_unknown = change.is_some_and(Change::is_rejected) && self.held().next().is_none();
         let accepted = self.held().map(|held| held.entry.newest_accepted());
+        let established = self.held().filter(|held| held.entry.newcomer.is_none());
         let twins = self.held().filter(|held| !held.entry.formers.is_empty() && !held.entry.is_reported);
         Precedents {
             are_originals_accepted: !is_unknown && self.held().all(is_accepted),
             are_originals_captured: self.held().all(is_captured),
             proven: accepted.filter(|spec| spec.is_automated()).map(Spec::sources).collect(),
+            existing_files: established.map(|held| held.entry.newest_accepted().files()).collect(),
             twins: twins.map(|held| (&held.application.original, &held.entry)).collect(),
         }
     }
@@ -142,9 +164,29 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Returns the first entry of an Application. `is_known` is false for a workload that is new to the fleet.
-    fn new_entry(&self, member: &Member<'a>, precedents: &Precedents<'_>, is_known: bool) -> Entry {
+    /// Returns true if one of the rollout's Applications on this cluster is being deleted, or is gone.
+    fn has_deleted_application(&self, agent: &AgentName) -> bool {
+        let is_deleted =
+            |key| self.snapshot.applications.get(key).is_none_or(|(_, it)| it.object.is_deleting());
+        let entries = self.snapshot.records.entries.get(agent);
+        entries.is_some_and(|entries| {
+            entries.iter().any(|(key, entry)| entry.rollout == self.name && is_deleted(key))
+        })
+    }
+
+    /// Returns the first entry of an Application.
+    fn new_entry(&self, member: &Member<'a>, precedents: &Precedents<'_>, kind: Newcomer) -> Entry {
         let original = &member.application.original;
+        let is_known = match kind {
+            Newcomer::Cluster
+                if !original.tolerates_missing_files() && !self.has_deleted_application(member.agent) =>
+            {
+                true
+            }
+            // Its own files may be newer than the accepted commit. It would then deploy defaults, or nothing after a rename.
+            Newcomer::Cluster => !original.floats() || precedents.existing_files.contains(&original.files()),
+            Newcomer::Workload => precedents.proven.contains(&original.sources()),
+        };
         let twin = if is_known { precedents.twins.get(original) } else { None };
         let mut entry = match (self.deployed_entry(member), twin) {
             (Some(deployed), _) => deployed,
@@ -152,14 +194,15 @@ impl<'a> Planner<'a> {
                 formers: twin.formers.clone(),
                 ..Entry::new(self.name, twin.newest_accepted().clone(), self.now)
             },
-            (None, None) => {
-                let accepted = match original.pinned(&self.state.revisions) {
-                    Some(pinned) if is_known && precedents.are_originals_accepted => pinned,
-                    Some(pinned) => pinned.without_automated_sync(),
-                    None => original.without_automated_sync(),
-                };
-                Entry::new(self.name, accepted, self.now)
-            }
+            (None, None) => match original.pinned(&self.state.revisions) {
+                Some(pinned) if is_known && precedents.are_originals_accepted => {
+                    Entry::new(self.name, pinned, self.now)
+                }
+                pinned => {
+                    let stand_in = pinned.as_ref().unwrap_or(original).without_automated_sync();
+                    Entry { newcomer: Some(kind), ..Entry::new(self.name, stand_in, self.now) }
+                }
+            },
         };
         let released = self.snapshot.records.entries.get(member.agent).and_then(|it| it.get(member.key));
         entry.version = released.map_or(1, |released| released.version.saturating_add(1));
@@ -179,6 +222,7 @@ impl<'a> Planner<'a> {
         if let Some(moved) = others.filter_map(|(_, it)| it.get(member.key)).max_by_key(|it| it.since) {
             return (moved.is_held() && moved.rollout == self.name).then(|| Entry {
                 is_reported: moved.is_reported,
+                newcomer: moved.newcomer,
                 late: moved.late.clone(),
                 formers: moved.formers.clone(),
                 ..Entry::new(self.name, moved.accepted.clone(), self.now)
@@ -188,8 +232,15 @@ impl<'a> Planner<'a> {
         if !application.status.is_later_than(application.created()) {
             return None;
         }
-        let deployed = readiness::deployed(&application.object, &application.original)?;
-        Some(Entry { is_reported: true, ..Entry::new(self.name, deployed, self.now) })
+        let deployed = deployments::deployed(&application.object, &application.original)?;
+        // A Synced Application is pinned to the compared commit, which is later than its last sync if that had the same manifests.
+        let replaces = if application.status.is_synced(&deployed) { application.followed() } else { None };
+        Some(Entry {
+            is_reported: true,
+            purpose: Some(Purpose::Stay),
+            replaces,
+            ..Entry::new(self.name, deployed, self.now)
+        })
     }
 
     /// Keeps the entries of deleted Applications for a while: one that is made again must not begin with a change that waits, or was
@@ -238,6 +289,7 @@ fn let_go(held: &mut Held<'_>, records: &Records) {
         }
     }
     entry.next = None;
+    entry.skipped = None;
     entry.late = None;
     entry.formers = Vec::new();
 }

@@ -7,7 +7,7 @@
 use super::Planner;
 use super::members::Cluster;
 use super::poll::{Observations, Role};
-use crate::rollouts::evidence::Standing;
+use crate::readiness::evidence::Standing;
 use crate::rollouts::policy::Policy;
 use crate::rollouts::record::Phase;
 
@@ -59,10 +59,12 @@ impl Planner<'_> {
             return;
         }
         for index in admission.clusters {
-            for held in self.clusters[index].held.iter_mut().filter(|held| held.entry.late.is_some()) {
+            for held in &mut self.clusters[index].held {
                 // The open change may have admitted the cluster in the same plan.
-                if held.entry.next.as_ref().is_none_or(|next| !next.is_given) {
-                    held.entry.trial = held.entry.late.clone();
+                if held.entry.next.as_ref().is_none_or(|next| !next.is_given)
+                    && let Some(late) = held.entry.late.clone()
+                {
+                    held.entry.step_to(late);
                 }
             }
         }

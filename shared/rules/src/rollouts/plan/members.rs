@@ -56,6 +56,7 @@ pub(super) struct Cluster<'a> {
     /// The word for the reason why the cluster's statuses are outdated, or `None` if they are current.
     pub(super) outage: Option<&'static str>,
     pub(super) is_paused: bool,
+    pub(super) reports_pins: bool,
     pub(super) held: Vec<Held<'a>>,
     /// The selected Applications that the rollout does not hold yet.
     pub(super) new: Vec<Member<'a>>,
@@ -91,7 +92,7 @@ impl<'a> Cluster<'a> {
         let outage =
             if agent.is_connected { agent.is_stalled.then_some("stalled") } else { Some("disconnected") };
         let wave = policy.and_then(|policy| policy.wave_of(name, &agent.labels));
-        Self { name, wave, outage, is_paused: agent.is_paused, held, new }
+        Self { name, wave, outage, is_paused: agent.is_paused, reports_pins: agent.reports_pins, held, new }
     }
 
     /// Returns true if the cluster can be given a spec now.

@@ -1,6 +1,8 @@
-//! Finds the mistakes with which a rollout takes no steps.
+//! Finds the mistakes with which a rollout takes no steps, and the risks of which it only warns.
 
 use std::collections::BTreeSet;
+
+use tiphys_model::argocd::{Application, Operation};
 
 use super::Planner;
 use super::members::Cluster;
@@ -9,6 +11,24 @@ use crate::rollouts::record::Mode;
 use crate::rollouts::report::Problem;
 
 impl<'a> Planner<'a> {
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let selected = || self.clusters.iter().flat_map(Cluster::applications);
+        let originals = selected().map(|(_, application)| &*application.object);
+        let mut warnings = Vec::new();
+        if let Some(span) = self.rollout.and_then(|rollout| rollout.projects_warning(originals)) {
+            warnings.push(format!("it {span}: list those that it may pin in spec.projects"));
+        }
+        let is_step =
+            |object| Application::of(object).last_operation().is_some_and(Operation::is_progressive_sync);
+        if let Some((key, _)) = selected().find(|(_, it)| !it.original.is_automated() && is_step(&it.object))
+        {
+            warnings.push(format!(
+                "{key} is a step of a RollingSync, which can miss a pin: sync it by hand then, or replace the RollingSync by automated sync"
+            ));
+        }
+        warnings
+    }
+
     /// Returns the policy of a rollout that is ready, or else its first mistake.
     pub(super) fn check(&self) -> Result<&'a Policy, Problem> {
         let name = self.name;
@@ -31,7 +51,7 @@ impl<'a> Planner<'a> {
             (Some(Ok(policy)), _) => policy,
         };
         if self.clusters.is_empty() {
-            let message = "spec.applications selects no Application of a managed agent, or only those that another rollout pins until `tiphys rollout release`";
+            let message = "spec.applications, within spec.projects if that is set, selects no Application of a managed agent, or only those that another rollout pins until `tiphys rollout release`";
             return fail("NoApplications", message.to_owned());
         }
         for (index, wave) in policy.waves.iter().enumerate() {

@@ -12,9 +12,9 @@ use tiphys_model::text::counted;
 use super::Planner;
 use super::members::{Cluster, Held};
 use crate::pinning::Spec;
+use crate::readiness::evidence::DEFAULT_HEALTH_TIMEOUT;
+use crate::readiness::evidence::{Evidence, Standing, Verdict};
 use crate::readiness::{Assessment, Readiness};
-use crate::rollouts::evidence::{Evidence, Standing, Verdict};
-use crate::rollouts::policy::DEFAULT_HEALTH_TIMEOUT;
 use crate::rollouts::record::{At, Change, Mode};
 
 /// After a restart, agents reconnect and crash loops show within this time. Before that, a few clusters would be a quorum.
@@ -278,7 +278,12 @@ impl<'a> Planner<'a> {
         }
         if cluster.is_paused && verdict.standing == Standing::Waiting {
             verdict.reason = "paused".to_owned();
-        } else if cluster.held.len() > 1 && !verdict.is_healthy() {
+            return Role::Voting(verdict);
+        }
+        if let (Standing::Waiting, Some(wait)) = (verdict.standing, &held.application.agent_hold.wait) {
+            verdict.reason.clone_from(wait);
+        }
+        if cluster.held.len() > 1 && !verdict.is_healthy() {
             verdict.reason = format!("{}: {}", held.application.object.name(), verdict.reason);
         }
         Role::Voting(verdict)
@@ -437,10 +442,14 @@ fn assess(held: &Held<'_>, old: Option<&Evidence>) -> (Spec, Assessment) {
     let looking = || Assessment::new(Readiness::Pending, "it looks for newer commits");
     match held.stored.at {
         At::Pinned | At::Released => (pinned.clone(), status.assess(pinned, overruled)),
-        At::Scout => match followed() {
-            Some(followed) => (followed, status.assess(original, overruled)),
-            None => (old.map_or(pinned, |old| &old.spec).clone(), looking()),
-        },
+        At::Scout => {
+            // A status is evidence of the commit that it is about, also if the agent has pinned the Application to that.
+            let compared = status.compared_pin(original).unwrap_or_else(|| original.clone());
+            match status.exact_spec(&compared) {
+                Some(exact) if !status.is_refreshing => (exact, status.assess(&compared, overruled)),
+                Some(_) | None => (old.map_or(pinned, |old| &old.spec).clone(), looking()),
+            }
+        }
         At::Preview if followed().as_ref() == Some(pinned) => {
             (pinned.clone(), status.assess(original, overruled))
         }

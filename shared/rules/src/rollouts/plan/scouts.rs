@@ -5,6 +5,9 @@
 //! | none, accepted or rejected | follows the branches, and deploys their commits |
 //! | rolled back | follows them without automated sync, and is pinned now and then, so that it heals itself |
 //! | open | is pinned, and follows them without automated sync for a moment now and then |
+//!
+//! A dependent gets its commits from its dependencies, and none while those are broken. So for a hotfix or a proposal, it looks at
+//! its branches without automated sync, which needs no dependency.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,8 +16,11 @@ use tiphys_model::AgentName;
 
 use super::members::{Cluster, Held};
 use super::{Application, Planner};
-use crate::dependencies::found_by_scout;
+use crate::dependencies::is_dependent;
+use crate::earlier_releases;
 use crate::pinning::Revisions;
+use crate::readiness::deployments;
+use crate::rollout_pin::Purpose;
 use crate::rollouts::record::{At, Change, Mode, Phase};
 use crate::rollouts::report::Problem;
 
@@ -41,6 +47,13 @@ pub(super) struct Memory {
     blind_since: Option<Timestamp>,
 }
 
+/// The result of the scouts' last looks.
+pub(super) struct Found {
+    pub(super) revisions: Revisions,
+    /// Why a branch may have a newer commit that no scout can see.
+    pub(super) why_commits_are_missed: Option<String>,
+}
+
 /// How well a cluster of the first wave is suited as a scout, the best first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
@@ -58,6 +71,7 @@ impl<'a> Planner<'a> {
         let scouts = self.choose_scouts(memory);
         let phase = self.phase();
         let change = self.state.change.as_ref();
+        let is_newest_requested = self.is_newest_requested();
         for cluster in &mut self.clusters {
             let is_scout = scouts.contains(cluster.name);
             let may_preview = is_scout && may_preview(cluster, self.now);
@@ -69,9 +83,12 @@ impl<'a> Planner<'a> {
                     && !is_available
                     && held.entry.at == At::Pinned
                     && !held.entry.is_catching_up()
-                    && !held.application.status.is_about(held.entry.pinned());
-                if has_missed_it {
-                    held.entry.withdraw();
+                    && !held.application.status.is_about(held.entry.pinned())
+                    && held.application.followed() != Some(held.entry.pinned().deployment_id());
+                if has_missed_it && held.entry.withdraw() {
+                    // If the cluster has got it after all, its agent keeps it.
+                    held.entry.purpose = Some(Purpose::Stay);
+                    held.entry.replaces = None;
                 }
                 held.entry.at = match phase {
                     _ if !is_scout || !held.application.original.floats() => At::Pinned,
@@ -79,12 +96,14 @@ impl<'a> Planner<'a> {
                     Some(Phase::RolledBack) => At::Pinned,
                     // The capture may be that of the commit which was rolled back.
                     Some(Phase::Capturing) if held.entry.at != At::Scout => At::Preview,
+                    _ if is_newest_requested && is_available && is_led_by_agent(held) => At::Preview,
+                    _ if awaits_hotfix(held) => At::Pinned,
                     Some(Phase::Capturing | Phase::Open | Phase::Accepted | Phase::Rejected) | None => {
                         At::Scout
                     }
                 };
                 if held.entry.at == At::Scout {
-                    held.entry.catch_up();
+                    let_follow(held);
                 }
             }
         }
@@ -100,7 +119,7 @@ impl<'a> Planner<'a> {
     ) -> Option<Revisions> {
         let scouts = self.choose_scouts(memory);
         self.notes.scouts = scouts.iter().copied().cloned().collect();
-        let found = self.resolve().ok();
+        let found = self.resolve().ok().map(|found| found.revisions);
         for cluster in &mut self.clusters {
             let is_scout = scouts.contains(cluster.name) && cluster.is_available();
             for held in &mut cluster.held {
@@ -112,7 +131,9 @@ impl<'a> Planner<'a> {
                     }
                     At::Pinned => {
                         let is_due = age >= interval || (status.is_refreshing && age >= MIN_PIN_TIME);
-                        is_due && status.is_about(held.entry.pinned()) && held.application.original.floats()
+                        let has_arrived = status.is_about(held.entry.pinned())
+                            || (cluster.reports_pins && held.application.agent_hold.wait.is_some());
+                        is_due && has_arrived && held.application.original.floats()
                     }
                     At::Scout | At::Released => false,
                 };
@@ -146,7 +167,8 @@ impl<'a> Planner<'a> {
                 (true, false) => {
                     let since = known.get(cluster.name).copied().unwrap_or(self.now);
                     memory.unavailable_since.insert(cluster.name.clone(), since);
-                    let is_brief = self.now.duration_since(since) < TAKEOVER;
+                    let is_brief =
+                        self.now.duration_since(since) < TAKEOVER && self.requested_hotfix().is_none();
                     if is_brief { Rank::BrieflyAbsentScout } else { Rank::AbsentScout }
                 }
                 (false, true) if cluster.held.iter().any(|held| held.entry.late.is_some()) => Rank::Latecomer,
@@ -206,9 +228,10 @@ impl<'a> Planner<'a> {
     ///
     /// # Errors
     /// Why some are not known.
-    pub(super) fn resolve(&self) -> Result<Revisions, String> {
+    pub(super) fn resolve(&self) -> Result<Found, String> {
         let known = self.state.change.as_ref().map_or(&self.state.revisions, |change| &change.revisions);
         let mut newest = BTreeMap::new();
+        let mut dependents = Vec::new();
         for cluster in &self.clusters {
             let scout = cluster.name;
             for held in cluster.held.iter().filter(|held| held.stored.at != At::Pinned) {
@@ -216,13 +239,13 @@ impl<'a> Planner<'a> {
                     return Err(format!("the scout {scout} is {}", cluster.absence()));
                 }
                 let key = held.key;
-                let status = &held.application.status;
-                let (revisions, looked) = match found_by(held, known) {
+                let (revisions, looked) = match held.application.status.resolved(&held.application.original) {
                     Ok(resolved) => resolved,
-                    Err(why) if status.has_current_error() => {
-                        return Err(format!("the scout {scout} has no revision for {key}: {why}"));
+                    Err(_) if held.stored.at == At::Scout && is_led_by_agent(held) => {
+                        dependents.push((cluster, held));
+                        continue;
                     }
-                    Err(_) => return Err(format!("the scout {scout} is looking for new commits of {key}")),
+                    Err(why) => return Err(lack_of_revisions(held, why)),
                 };
                 if revisions.iter().any(|(branch, revision)| known.get(branch) != Some(revision)) {
                     (self.snapshot.confirm)(scout, &held.application.object, &revisions).map_err(|why| {
@@ -238,21 +261,92 @@ impl<'a> Planner<'a> {
                 }
             }
         }
-        Ok(newest.into_iter().map(|(branch, (_, _, revision))| (branch, revision)).collect())
+        let revisions = newest.into_iter().map(|(branch, (_, _, revision))| (branch, revision)).collect();
+        let mut found = Found { revisions, why_commits_are_missed: None };
+        for (cluster, held) in dependents {
+            self.add_branches_of_dependent(cluster, held, known, &mut found)?;
+        }
+        Ok(found)
+    }
+
+    /// Adds the branches of a dependent that no other Application of a scout has found.
+    fn add_branches_of_dependent(
+        &self,
+        cluster: &Cluster<'_>,
+        held: &Held<'_>,
+        known: &Revisions,
+        found: &mut Found,
+    ) -> Result<(), String> {
+        let Application { object, original, status, agent_hold } = &**held.application;
+        let mut missing = original.branches().flatten().collect::<Vec<_>>();
+        missing.retain(|branch| !found.revisions.contains_key(branch));
+        if missing.is_empty() {
+            return Ok(());
+        }
+        if let Some(wait) = &agent_hold.wait {
+            found.why_commits_are_missed =
+                Some(format!("the scout {} sees no new commits of {}: {wait}", held.agent, held.key));
+        }
+        let follows = agent_hold.follows_dependencies
+            || (!cluster.reports_pins
+                && earlier_releases::may_follow_dependencies(agent_hold.wait.as_deref()));
+        let of_pin =
+            status.compared_pin(original).and_then(|pin| original.resolve(status.revisions_of(&pin)?));
+        let revisions = match &of_pin {
+            Some(of_pin) if follows => {
+                (self.snapshot.confirm)(held.agent, object, of_pin)?;
+                Some(of_pin)
+            }
+            // Edits and the commits of other branches can still become changes.
+            Some(_) | None => agent_hold.wait.is_some().then_some(known),
+        };
+        for branch in missing {
+            let Some(revision) = revisions.and_then(|revisions| revisions.get(&branch)) else {
+                let why = status.resolved(original).err().unwrap_or_default();
+                return Err(found
+                    .why_commits_are_missed
+                    .take()
+                    .unwrap_or_else(|| lack_of_revisions(held, why)));
+            };
+            found.revisions.insert(branch, revision.clone());
+        }
+        Ok(())
     }
 }
 
-/// Returns the revisions that one Application of a scout has found, and the time at which it looked. One that its agent has pinned
-/// to the commit of a dependency has no such time, so that any other Application overrules it.
-fn found_by<'a>(held: &Held<'a>, known: &Revisions) -> Result<(Revisions, Option<Timestamp>), &'a str> {
-    let application: &'a Application = held.application;
-    let Application { object, original, status } = application;
-    if held.stored.at == At::Scout
-        && let Some(revisions) = found_by_scout(object, original, status, known)
-    {
-        return Ok((revisions, None));
+/// Explains why an Application of a scout has not found its revisions. `why` is the cause in its status.
+fn lack_of_revisions(held: &Held<'_>, why: &str) -> String {
+    let Held { agent: scout, key, application, .. } = held;
+    if application.status.has_current_error() {
+        format!("the scout {scout} has no revision for {key}: {why}")
+    } else {
+        format!("the scout {scout} is looking for new commits of {key}")
     }
-    status.resolved(original)
+}
+
+/// Returns true for a dependent, unless it is seen to follow its branches by itself.
+fn is_led_by_agent(held: &Held<'_>) -> bool {
+    let application = held.application;
+    let follows_by_itself = held.stored.at == At::Scout && application.status.is_about(&application.original);
+    is_dependent(&application.object) && application.original.is_automated() && !follows_by_itself
+}
+
+/// Returns true if a dependent has to be pinned for a hotfix. While it follows its branches, that would wait for its dependencies.
+fn awaits_hotfix(held: &Held<'_>) -> bool {
+    held.entry.purpose == Some(Purpose::Hotfix)
+        && is_led_by_agent(held)
+        && !held.application.status.is_about(held.entry.pinned())
+}
+
+/// Prepares the entry of an Application that follows its branches for its next pin.
+fn let_follow(held: &mut Held<'_>) {
+    let application = held.application;
+    if held.stored.at == At::Pinned && application.status.is_about(held.stored.pinned()) {
+        let last_sync = deployments::last_begun(&application.object, &application.original);
+        held.entry.replaces = last_sync.map(|spec| spec.deployment_id());
+    }
+    held.entry.catch_up();
+    held.entry.purpose = Some(Purpose::Step);
 }
 
 /// Returns true if a scout may be without automated sync after a rollback. It must have returned to its accepted specs first, or

@@ -3,13 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::SignedDuration;
+use tiphys_model::object::ObjectExt as _;
 
 use super::Planner;
 use super::members::{Cluster, Held};
 use super::poll::{Observations, Poll, Role};
 use crate::pinning::short;
-use crate::readiness::{Readiness, last_synced};
-use crate::rollouts::evidence::Standing;
+use crate::readiness::Readiness;
+use crate::readiness::deployments::last_synced;
+use crate::readiness::evidence::Standing;
 use crate::rollouts::policy::Wave;
 use crate::rollouts::record::{At, Change, Mode, Phase, Subject};
 use crate::rollouts::report::{
@@ -62,6 +64,7 @@ impl<'a> Planner<'a> {
             name: self.name.to_owned(),
             state,
             problem,
+            warnings: self.warnings(),
             change: change.map(|change| show_change(change, 100 * yes / self.clusters.len().max(1))),
             waiting_for: self.waiting_for(),
             waves,
@@ -156,23 +159,21 @@ impl<'a> Planner<'a> {
             vote,
             reason,
             revision: Vec::from_iter(revisions).join(", "),
+            is_paused: cluster.is_paused,
+            is_offline: cluster.outage.is_some(),
             is_scout: cluster.is_scout() || self.notes.scouts.contains(cluster.name),
         }
     }
 
     /// Says why a cluster without a vote is not simply healthy with the accepted change, in which it has this role.
     fn remark(&self, cluster: &Cluster<'a>, role: &Role) -> String {
-        let lacks_automation = |held: &Held<'_>| {
-            held.stored.at == At::Pinned
-                && held.application.original.is_automated()
-                && !held.stored.pinned().is_automated()
-        };
+        let is_idle = |held: &Held<'_>| held.stored.at == At::Pinned && pin_lacks_automation(held);
         match role {
             Role::Due if cluster.is_available() => "lacks the accepted change".to_owned(),
             Role::Due => format!("{}, and lacks the accepted change", cluster.absence()),
             _ if self.phase() == Some(Phase::RolledBack) => rollback_of(cluster, self.state.change.as_ref()),
             _ if !cluster.is_available() => cluster.absence().to_owned(),
-            _ if cluster.held.iter().any(lacks_automation) => {
+            _ if cluster.held.iter().any(is_idle) => {
                 "waits for an accepted spec with automated sync".to_owned()
             }
             Role::Voting(verdict) if !verdict.is_healthy() => verdict.reason.clone(),
@@ -261,7 +262,11 @@ impl<'a> Planner<'a> {
                 add("roll it back", "rollback", &format!("--change {number}"));
             }
             Phase::Rejected | Phase::RolledBack if !change.is_superseded && !self.state.is_proposed => {
-                add("try the newest commit", "propose", &format!("--change {number}"));
+                if self.notes.may_have_fix {
+                    add("try the newest commit", "propose", &format!("--change {number}"));
+                } else if change.phase == Phase::Rejected && change.veto.is_none() {
+                    add("try it again", "propose", &format!("--change {number}"));
+                }
                 if change.phase == Phase::Rejected {
                     add("roll it back", "rollback", &format!("--change {number}"));
                 }
@@ -292,16 +297,33 @@ impl<'a> Planner<'a> {
 
 /// Says why a cluster is not known to run the accepted specs again, after the rollback of `change`.
 fn rollback_of(cluster: &Cluster<'_>, change: Option<&Change>) -> String {
+    let has_deployed = |held: &&Held<'_>| !last_synced(&held.application.object).is_empty();
+    if let Some(new) = cluster.held.iter().filter(|held| pin_lacks_automation(held)).find(has_deployed) {
+        let name = new.application.object.name();
+        return format!(
+            "{name} has no earlier version with automated sync, so it keeps what it runs: push a fix"
+        );
+    }
     if let Some(revision) = change.and_then(|change| left_on_scout(cluster, change)) {
         return format!("not back yet: it still runs {}; sync it to its pin", short(&revision));
     }
-    let pinned = cluster.held.iter().filter(|held| held.entry.at == At::Pinned);
-    let mut assessments = pinned.map(|held| held.application.status.assess(held.entry.pinned(), None));
-    match (assessments.find(|it| it.readiness != Readiness::Ready), cluster.absence()) {
+    let pinned =
+        cluster.held.iter().filter(|held| held.entry.at == At::Pinned && !pin_lacks_automation(held));
+    let assessments = pinned.map(|held| (held, held.application.status.assess(held.entry.pinned(), None)));
+    let unready = assessments.filter(|(_, it)| it.readiness != Readiness::Ready);
+    match (unready.min_by_key(|(_, it)| it.is_synced), cluster.absence()) {
         (None, absence) => absence.to_owned(),
-        (Some(assessment), "") => format!("not back yet: {}", assessment.reason),
+        (Some((held, it)), "") if it.is_synced && it.readiness != Readiness::Pending => {
+            format!("back, but {} is {}", held.application.object.name(), it.reason)
+        }
+        (Some((_, it)), "") => format!("not back yet: {}", it.reason),
         (Some(_), absence) => format!("not back yet: {absence}"),
     }
+}
+
+/// Returns true if the pin of an automated Application deploys nothing, usually because that is newer than the accepted change.
+fn pin_lacks_automation(held: &Held<'_>) -> bool {
+    held.application.original.is_automated() && !held.entry.pinned().is_automated()
 }
 
 /// Returns a revision of the change that a previewing scout has synced last. Argo CD compares such a scout with the branch, so only

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::members::Held;
 use super::poll::Observations;
-use super::{Action, Planner, Request};
+use super::{Action, Application, Planner, Request};
 use crate::readiness::Readiness;
 use crate::rollouts::record::{At, Mode, Phase};
 
@@ -15,7 +15,17 @@ impl<'a> Planner<'a> {
         }
         let available = self.clusters.iter().filter(|cluster| cluster.is_available());
         let all = available.flat_map(|cluster| &cluster.held).chain(&self.unselected);
-        all.filter_map(|held| self.termination(held).or_else(|| self.new_sync(held, observations))).collect()
+        let request_for = |held| {
+            self.termination(held)
+                .or_else(|| self.new_sync(held, observations))
+                .or_else(|| self.refresh(held))
+        };
+        all.filter_map(request_for).collect()
+    }
+
+    fn refresh(&self, held: &Held<'a>) -> Option<Request> {
+        let after = self.refresh_after?;
+        (held.stored.at != At::Pinned).then(|| request(held, "", Action::Refresh(after)))
     }
 
     /// Terminates a sync of another spec if the cluster must not wait for it. The sync of a rejected change may wait for health,
@@ -23,7 +33,12 @@ impl<'a> Planner<'a> {
     fn termination(&self, held: &Held<'a>) -> Option<Request> {
         let change = self.state.change.as_ref()?;
         let entry = held.stored;
-        let (started, is_retried) = held.application.status.outdated_sync(entry.pinned())?;
+        let Application { status, original, .. } = &**held.application;
+        // A hotfix is accepted at once, so its scout gets it by the branch, and never as a pin.
+        let follows_to_pin =
+            entry.at == At::Scout && status.exact_spec(original).as_ref() == Some(entry.pinned());
+        let spec = if follows_to_pin { original } else { entry.pinned() };
+        let (started, is_retried) = status.outdated_sync(spec)?;
         let is_urgent = match change.phase {
             Phase::RolledBack => entry.trial.is_none(),
             Phase::Open => {

@@ -1,8 +1,10 @@
 //! Plans against a model of the principal's writes, the agents and Argo CD.
 
+mod agent;
 mod examples;
 mod orders;
 mod rules;
+mod together;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +15,8 @@ use tiphys_model::argocd::annotation;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Object};
 
-use super::{Agent, Application, Edit, Memory, Plan, Records, Snapshot, key_of, plan};
+use self::agent::SiteAgent;
+use super::{Action, Agent, Application, Edit, Memory, Plan, Records, Snapshot, key_of, plan};
 use crate::pinning::Spec;
 use crate::rollouts::command::{Command, Refusal};
 use crate::rollouts::comparison::{ComparisonResult, Comparisons, Question};
@@ -37,6 +40,22 @@ struct Site {
     deployed: Vec<u32>,
     /// The health of its workload, if not that of the commit.
     health: Option<&'static str>,
+    local: SiteAgent,
+}
+
+impl Site {
+    fn new(index: usize, wave: usize) -> Self {
+        let labels = [("wave".into(), format!("w{wave}"))].into();
+        Self {
+            name: AgentName::new(format!("edge-{index}")).unwrap(),
+            wave,
+            agent: Agent { labels, is_connected: true, reports_pins: true, ..Agent::default() },
+            copy: None,
+            deployed: Vec::new(),
+            health: None,
+            local: SiteAgent::default(),
+        }
+    }
 }
 
 /// The content of the control plane. A clone is a backup, or a principal's view at one moment.
@@ -75,25 +94,12 @@ impl Fleet {
     /// Has this many clusters in each of the waves `w0`, `w1` and so on. They run commit 0, and a rollout with these fields has seen them.
     fn new(sizes: &[usize], fields: &Value) -> Self {
         let waves = sizes.iter().enumerate().flat_map(|(wave, size)| std::iter::repeat_n(wave, *size));
-        let site = |(index, wave): (usize, usize)| Site {
-            name: AgentName::new(format!("edge-{index}")).unwrap(),
-            wave,
-            agent: Agent {
-                labels: [("wave".into(), format!("w{wave}"))].into(),
-                is_connected: true,
-                is_stalled: false,
-                is_paused: false,
-            },
-            copy: None,
-            deployed: Vec::new(),
-            health: None,
-        };
         let wave = |wave| json!({"name": format!("w{wave}"), "agents": {"matchLabels": {"wave": format!("w{wave}")}}});
         let mut spec = json!({"applications": {"matchLabels": {"app": NAME}}, "waves": Vec::from_iter((0..sizes.len()).map(wave))});
         fields.as_object().unwrap().iter().for_each(|(field, value)| spec[field] = value.clone());
         let mut fleet = Self {
             stored: Stored::default(),
-            sites: waves.enumerate().map(site).collect(),
+            sites: waves.enumerate().map(|(index, wave)| Site::new(index, wave)).collect(),
             spec,
             head: 0,
             bad: BTreeMap::new(),
@@ -221,6 +227,12 @@ impl Fleet {
         self.memory = memory;
         let report = plan.as_ref()?.report.clone();
         self.answer(&plan.as_ref()?.questions);
+        for refresh in plan.as_ref()?.requests.iter().filter(|it| matches!(it.action, Action::Refresh(_))) {
+            let site =
+                (0..self.sites.len()).find(|site| self.key(*site) == key_of(&refresh.application.object))?;
+            self.reconcile(site);
+            self.report(site);
+        }
         self.write(&view, plan?, edits);
         Some(report)
     }
@@ -244,26 +256,25 @@ impl Fleet {
     /// The principal sends the Application, and the agent takes it unless its copy has a newer mark.
     fn deliver(&mut self, site: usize) {
         let Agent { is_connected: true, is_paused: false, .. } = self.sites[site].agent else { return };
-        let Some(mut seen) = self.original(site) else { return self.sites[site].copy = None };
+        let Some(mut seen) = self.original(site) else {
+            self.sites[site].local.order.clear();
+            self.sites[site].copy = None;
+            return;
+        };
         match self.stored.records.entry(&self.sites[site].name, &seen) {
-            Some(entry) => {
-                let original = &seen.data["spec"];
-                if let Some(spec) = entry.spec(|| Spec::of(original)).map(|it| it.complete(original)) {
-                    seen.set_field("spec", Some(spec));
-                }
-                seen.annotate(annotation::ROLLOUT, entry.mark().to_string());
-            }
+            Some(entry) => entry.write_into(&mut seen),
             None if self.stored.records.awaits_entry(&seen) => return,
             None => {}
         }
-        let copy = &mut self.sites[site].copy;
+        seen.annotate(annotation::SOURCE_UID, NAME);
+        let Site { copy, local, .. } = &mut self.sites[site];
         if copy.as_ref().is_none_or(|copy| refusal(copy, &seen, None).is_none()) {
-            seen.set_field("status", copy.as_ref().and_then(|copy| copy.field("status").cloned()));
-            *copy = Some(seen);
+            local.wanted = Some(Arc::new(seen));
+            local.write(copy);
         }
     }
 
-    /// Argo CD compares, syncs, and writes the status.
+    /// Argo CD compares, syncs, and writes the status. Then the agent plans.
     fn reconcile(&mut self, site: usize) {
         let Site { copy: Some(copy), deployed, health, wave, .. } = &mut self.sites[site] else { return };
         let spec = copy.data["spec"].clone();
@@ -289,6 +300,8 @@ impl Fleet {
             "reconciledAt": self.now,
         });
         copy.set_field("status", Some(status));
+        let Site { copy, local, .. } = &mut self.sites[site];
+        local.plan(copy, self.head, self.now);
     }
 
     /// The agent sends the status, with the mark of its copy.
@@ -299,6 +312,7 @@ impl Fleet {
         };
         let Some(mut original) = self.original(site) else { return };
         original.set_field("status", copy.field("status").cloned());
+        self.sites[site].local.add_conditions(&mut original);
         if let Some(entry) = Entry::recovered(self.entry(site), copy, self.now) {
             let entries = Arc::new([(self.key(site), entry)].into());
             self.stored.records.entries.insert(name.clone(), entries);

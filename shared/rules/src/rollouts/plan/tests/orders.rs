@@ -1,7 +1,10 @@
-//! In any order of events, a wave deploys only commits that were healthy in the waves before it, and within the limits.
+//! In any order of events, a wave deploys only commits that were healthy in the waves before it, and within the limits. Only a
+//! rollback takes a cluster back.
 
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 
+use super::agent::Database;
 use super::*;
 use crate::rollouts::command;
 
@@ -22,6 +25,8 @@ enum Event {
     Connect(usize, bool),
     Pause(usize, bool),
     Health(usize, Option<&'static str>),
+    BreakDatabase(usize, bool),
+    RestartAgent(usize),
     Give(Command),
     /// A second principal reads the control plane, and plans from that later.
     Read,
@@ -36,6 +41,24 @@ enum Event {
     LoseEntries(usize),
     DeleteApplication(usize),
     CreateApplication(usize),
+}
+
+impl Event {
+    /// Returns true for a rollback, and for the loss of an Application or of the rollout's records.
+    fn may_take_back(&self) -> bool {
+        matches!(
+            self,
+            Self::Give(Command::Rollback { .. })
+                | Self::Restore
+                | Self::LoseState
+                | Self::LoseEntries(_)
+                | Self::DeleteApplication(_)
+        )
+    }
+}
+
+fn database() -> impl Strategy<Value = Option<Database>> {
+    prop::sample::select(vec![None, Some(Database::SameBranch), Some(Database::Fixed)])
 }
 
 fn event() -> impl Strategy<Value = Event> {
@@ -55,6 +78,8 @@ fn event() -> impl Strategy<Value = Event> {
         2 => prop::sample::select(vec![no, rollback(), Command::Propose]).prop_map(Event::Give),
         12 => prop::sample::select(plain.to_vec()),
         1 => prop::sample::select(vec![Event::DeleteRollout, Event::LoseState]),
+        2 => (site(), prop::bool::weighted(0.4)).prop_map(|(site, is)| Event::BreakDatabase(site, is)),
+        1 => site().prop_map(Event::RestartAgent),
         1 => site().prop_map(Event::LoseEntries),
         1 => site().prop_map(Event::DeleteApplication),
         2 => site().prop_map(Event::CreateApplication),
@@ -81,6 +106,8 @@ impl Run {
             Event::Connect(site, is_connected) => fleet.sites[site].agent.is_connected = is_connected,
             Event::Pause(site, is_paused) => fleet.sites[site].agent.is_paused = is_paused,
             Event::Health(site, health) => fleet.sites[site].health = health,
+            Event::BreakDatabase(site, is_broken) => fleet.sites[site].local.is_database_broken = is_broken,
+            Event::RestartAgent(site) => fleet.sites[site].local.order.clear(),
             // A refusal is as good as the command.
             Event::Give(command) => _ = fleet.command(&command),
             Event::Read => self.second.0 = fleet.stored.clone(),
@@ -108,12 +135,20 @@ impl Run {
     }
 }
 
-fn check(rolls_back: bool, events: Vec<Event>) -> Result<(), TestCaseError> {
+fn check(rolls_back: bool, database: Option<Database>, events: Vec<Event>) -> Result<(), TestCaseError> {
     let fleet = Fleet::new(&SIZES, &json!({"onReject": if rolls_back { "rollback" } else { "keep" }}));
+    let fleet = fleet.depending_on(database);
+    let may_go_back = rolls_back || events.iter().any(Event::may_take_back);
     let (backup, second) = (fleet.stored.clone(), (fleet.stored.clone(), Memory::default()));
     let mut run = Run { fleet, backup, second };
-    let mend = (0..SITES)
-        .flat_map(|it| [Event::Connect(it, true), Event::Pause(it, false), Event::CreateApplication(it)]);
+    let mend = (0..SITES).flat_map(|it| {
+        [
+            Event::Connect(it, true),
+            Event::Pause(it, false),
+            Event::BreakDatabase(it, false),
+            Event::CreateApplication(it),
+        ]
+    });
     // A user's no holds until a proposal.
     let end =
         [Event::Run(2 * ENOUGH), Event::Push(None), Event::Give(Command::Propose), Event::Run(2 * ENOUGH)];
@@ -129,6 +164,12 @@ fn check(rolls_back: bool, events: Vec<Event>) -> Result<(), TestCaseError> {
         let can_vote = |site: usize| sites[site].agent.is_connected && run.fleet.original(site).is_some();
         was_offline |= !(0..SITES).any(|site| sites[site].wave == 1 && can_vote(site));
         for site in sites {
+            prop_assert!(
+                may_go_back || site.deployed.is_sorted(),
+                "{} has gone back: {:?}",
+                site.name,
+                site.deployed
+            );
             let waves = if was_offline { site.wave.min(1) } else { site.wave };
             let is_proven = |commit: &u32| (0..waves).all(|wave| proven.contains(&(wave, *commit)));
             prop_assert!(
@@ -173,7 +214,8 @@ fn check_limits(rolls_back: bool, events: Vec<Event>) -> Result<(), TestCaseErro
             fleet.pass(usize::MAX);
             for (index, site) in fleet.sites.iter().enumerate().filter(|(_, site)| site.wave > 0) {
                 let commit = given(fleet, index);
-                if commit <= before[index] {
+                // A pin to the commit that a returning cluster already runs gives it nothing.
+                if commit <= before[index] || site.deployed.last() == Some(&commit) {
                     continue;
                 }
                 let having = (0..fleet.sites.len())
@@ -217,8 +259,8 @@ fn event_of_limits() -> impl Strategy<Value = Event> {
 }
 
 proptest! {
-    // For a long run, set PROPTEST_CASES.
-    #![proptest_config(ProptestConfig::with_cases(24))]
+    // The seed is fixed, so that a failure can be repeated. For a search, set PROPTEST_RNG_SEED and PROPTEST_CASES.
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(2), ..ProptestConfig::with_cases(24) })]
 
     #[test]
     fn every_cluster_gets_a_change_within_the_limits(rolls_back: bool, events in prop::collection::vec(event_of_limits(), 0..60)) {
@@ -226,7 +268,38 @@ proptest! {
     }
 
     #[test]
-    fn later_waves_deploy_only_proven_commits(rolls_back: bool, events in prop::collection::vec(event(), 0..120)) {
-        check(rolls_back, events)?;
+    fn later_waves_deploy_only_proven_commits(rolls_back: bool, database in database(), events in prop::collection::vec(event(), 0..120)) {
+        check(rolls_back, database, events)?;
+    }
+
+    #[test]
+    fn only_a_rollback_takes_a_cluster_back(database in database(), mut events in prop::collection::vec(event(), 0..120)) {
+        events.retain(|event| !event.may_take_back());
+        check(false, database, events)?;
+    }
+}
+
+#[test]
+fn cluster_may_keep_a_change_that_it_got_before_an_outage() {
+    // In one of these seconds, the cluster has got the change, and has not reported that.
+    for seconds in 20..25 {
+        let mut events = vec![Event::Push(None), Event::Run(seconds), Event::Connect(5, false)];
+        events.extend((1..4).map(|site| Event::Health(site, Some("Degraded"))));
+        events.extend([Event::Run(ENOUGH), Event::Connect(5, true), Event::Run(5)]);
+        assert_eq!(check_limits(false, events).map_err(|it| it.to_string()), Ok(()), "{seconds}");
+    }
+}
+
+#[test]
+fn dependent_scout_keeps_its_commit_through_a_proposal() {
+    let no = Command::Vote(command::Vote { is_yes: false, ..Default::default() });
+    let proposal =
+        [Event::Push(None), Event::Run(16), Event::Give(no), Event::Kill, Event::Give(Command::Propose)];
+    for seconds in 0..4 {
+        for fault in [Event::Kill, Event::RestartAgent(0), Event::Connect(0, false), Event::Pause(0, true)] {
+            let events = [&proposal[..], &[Event::Run(seconds), fault.clone(), Event::Run(70)]].concat();
+            let outcome = check(false, Some(Database::SameBranch), events).map_err(|it| it.to_string());
+            assert_eq!(outcome, Ok(()), "{fault:?} after {seconds} s");
+        }
     }
 }

@@ -3,13 +3,16 @@
 //! A single status cannot tell a crash loop from an autoscaler: both are `Progressing` at one moment and `Healthy` at another.
 //! They differ in how long each lasts. So unhealthy time is a debt, which healthy time pays back second for second. An
 //! autoscaler's debt is soon paid, and does not restart the soak. A crash loop's debt grows until it is a no.
+//!
+//! A dependent waits until [`Evidence::readiness`] is ready and certain. A vote also waits for the soak, and for the debt to be paid.
 
 use jiff::{SignedDuration, Timestamp};
 
 use crate::pinning::Spec;
 use crate::readiness::{AMBIGUOUS_FOR, Assessment, Readiness};
-use crate::rollouts::policy::DEFAULT_HEALTH_TIMEOUT;
 
+/// The default of `healthTimeout`, which is also the default progress deadline of a Deployment.
+pub(crate) const DEFAULT_HEALTH_TIMEOUT: SignedDuration = SignedDuration::from_mins(10);
 /// An Application that was seen unhealthy must stay healthy for this long before it counts as healthy, even without a soak time.
 /// A container that crashes after its start is ready for a moment after each restart.
 const SETTLING_TIME: SignedDuration = SignedDuration::from_secs(10);
@@ -102,6 +105,12 @@ impl Evidence {
         self.last.readiness
     }
 
+    /// Returns how much longer the last readiness must last until it is certain.
+    pub(crate) fn uncertain_for(&self) -> SignedDuration {
+        let min_age = if self.last.is_synced { SignedDuration::ZERO } else { AMBIGUOUS_FOR };
+        min_age.saturating_sub(self.assessed.duration_since(self.since))
+    }
+
     /// Adds the present assessment of an Application whose cluster is online.
     pub(crate) fn add(
         &mut self,
@@ -110,10 +119,9 @@ impl Evidence {
         now: Timestamp,
     ) {
         self.was_synced |= assessment.is_synced;
-        // The health may be that of a repair by hand.
         if assessment.readiness == Readiness::Ready && self.was_synced && !assessment.is_synced {
             assessment = Assessment::new(
-                Readiness::Pending,
+                Readiness::Drifted,
                 "OutOfSync: it has drifted from the change, and needs a sync",
             );
         }
@@ -127,6 +135,7 @@ impl Evidence {
             Readiness::Unhealthy | Readiness::Degraded => self.settling = SETTLING_TIME,
             Readiness::Ready
             | Readiness::Pending
+            | Readiness::Drifted
             | Readiness::NeedsSync
             | Readiness::SyncFailed
             | Readiness::Unrendered => {}
@@ -174,12 +183,17 @@ impl Evidence {
                 self.debt = higher_debt;
                 self.soaked = SignedDuration::ZERO;
             }
-            Readiness::Pending | Readiness::NeedsSync | Readiness::SyncFailed | Readiness::Unrendered => {}
+            Readiness::Pending
+            | Readiness::Drifted
+            | Readiness::NeedsSync
+            | Readiness::SyncFailed
+            | Readiness::Unrendered => {}
         }
         if self.last.readiness == self.known {
             self.known_for = self.known_for.saturating_add(elapsed);
         }
-        if next.readiness != Readiness::Pending && next.readiness != self.known {
+        if !matches!(next.readiness, Readiness::Pending | Readiness::Drifted) && next.readiness != self.known
+        {
             self.known = next.readiness;
             self.known_for = SignedDuration::ZERO;
         }
@@ -193,14 +207,12 @@ impl Evidence {
     /// Returns the Application's standing at the last assessment, in a wave with this soak time and `healthTimeout`.
     pub(crate) fn verdict(&self, soak: SignedDuration, timeout: Option<SignedDuration>) -> Verdict {
         let reason = &self.last.reason;
-        let age = self.assessed.duration_since(self.since);
-        let min_age = if self.last.is_synced { SignedDuration::ZERO } else { AMBIGUOUS_FOR };
         let is_timed_out = timeout.is_some_and(|timeout| self.debt >= timeout);
         let counts_in =
             |state: &str, left: SignedDuration| format!("{state}; counts in {}s", left.as_secs() + 1);
         match self.last.readiness {
             Readiness::Ready => {
-                let unsettled = self.debt.max(self.settling).max(min_age.saturating_sub(age));
+                let unsettled = self.debt.max(self.settling).max(self.uncertain_for());
                 let left = soak.saturating_sub(self.soaked).max(unsettled);
                 if unsettled.is_positive() {
                     Verdict::new(Standing::Waiting, counts_in("healthy", left))
@@ -216,7 +228,7 @@ impl Evidence {
             ),
             Readiness::Degraded => {
                 let tolerated = soak.min(MAX_DEGRADED_FOR).saturating_sub(self.known_for);
-                let left = tolerated.max(min_age.saturating_sub(age));
+                let left = tolerated.max(self.uncertain_for());
                 if left.is_positive() && !is_timed_out {
                     Verdict::new(Standing::Failing, counts_in(reason, left))
                 } else {
@@ -227,9 +239,11 @@ impl Evidence {
             Readiness::Unrendered if self.known_for >= UNRENDERED_FOR => {
                 Verdict::new(Standing::Failed, reason)
             }
-            Readiness::Unhealthy | Readiness::Unrendered | Readiness::Pending | Readiness::NeedsSync => {
-                Verdict::new(Standing::Waiting, reason)
-            }
+            Readiness::Unhealthy
+            | Readiness::Unrendered
+            | Readiness::Pending
+            | Readiness::Drifted
+            | Readiness::NeedsSync => Verdict::new(Standing::Waiting, reason),
         }
     }
 }
@@ -263,5 +277,34 @@ mod tests {
             let standing = evidence.verdict(SignedDuration::from_hours(24), None).standing;
             assert_eq!(standing == Standing::Failed, is_no, "{readiness:?}, {interruption:?}, {rounds}");
         }
+    }
+
+    /// Returns evidence that has begun with this readiness in second 0.
+    fn beginning_with(readiness: Readiness) -> Evidence {
+        let mut evidence = Evidence::new(Spec::of(&json!({})), Timestamp::UNIX_EPOCH);
+        see(&mut evidence, readiness, 0);
+        evidence
+    }
+
+    fn see(evidence: &mut Evidence, readiness: Readiness, second: i64) {
+        let assessment = Assessment { is_synced: true, ..Assessment::new(readiness, "") };
+        evidence.add(assessment, None, Timestamp::from_second(second).unwrap());
+    }
+
+    #[test]
+    fn outage_does_not_count_for_the_soak() {
+        let mut evidence = beginning_with(Readiness::Ready);
+        evidence.add_gap(None, Timestamp::from_second(1).unwrap());
+        see(&mut evidence, Readiness::Ready, 600);
+        assert_eq!(evidence.verdict(SignedDuration::from_mins(1), None).standing, Standing::Soaking);
+    }
+
+    #[test]
+    fn another_try_begins_without_debt() {
+        let mut evidence = beginning_with(Readiness::Unhealthy);
+        see(&mut evidence, Readiness::Unhealthy, 600);
+        assert!(evidence.looks_broken(None));
+        evidence.forgive();
+        assert!(!evidence.looks_broken(None));
     }
 }

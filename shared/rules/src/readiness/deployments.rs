@@ -1,0 +1,77 @@
+//! Reads from an Application which sources and commits its cluster has deployed. A `spec` supplies the other fields of the result.
+
+use tiphys_model::Object;
+use tiphys_model::argocd::overlay::split;
+use tiphys_model::argocd::{self, Application, OperationPhase, SyncStatus};
+
+use super::cleaned;
+use crate::pinning::Spec;
+
+fn exact(spec: &Spec, sources: argocd::Sources<'_>, reported: argocd::Revisions<'_>) -> Option<Spec> {
+    let spec = spec.with_sources(sources)?;
+    spec.pinned(&spec.resolve(&cleaned(reported))?)
+}
+
+/// Returns the spec of Argo CD's last comparison, with its revisions as they were written.
+pub(crate) fn compared(application: &Object, spec: &Spec) -> Option<Spec> {
+    spec.with_sources(Application::of(application).status().sync().compared_to()?.sources())
+}
+
+/// Returns the exact spec that the cluster has completely deployed, or `None` if its status does not tell. It comes from the
+/// comparison if the Application is synced, and otherwise from its history.
+pub(crate) fn deployed(application: &Object, spec: &Spec) -> Option<Spec> {
+    let (reported, _) = split(application);
+    let status = reported.status();
+    let comparison = status.sync();
+    if comparison.status() == Some(SyncStatus::Synced)
+        && let Some(compared_to) = comparison.compared_to()
+        && let Some(pinned) = exact(spec, compared_to.sources(), comparison.revisions())
+    {
+        return Some(pinned);
+    }
+    let last_sync = status.history().next_back()?;
+    exact(spec, last_sync.sources(), last_sync.revisions())
+}
+
+/// Returns the exact spec of the last sync that the cluster has begun. One that runs or has failed may have created resources.
+pub(crate) fn last_begun(application: &Object, spec: &Spec) -> Option<Spec> {
+    if let Some(requested) = automated_sync_of_branch(application) {
+        return Some(requested);
+    }
+    let (reported, _) = split(application);
+    let status = reported.status();
+    if let Some(state) = status.operation_state().filter(|state| !state.operation().sync().is_dry_run())
+        && let Some(result) = state.sync_result()
+        && let Some(begun) = exact(spec, result.sources(), result.revisions())
+    {
+        return Some(begun);
+    }
+    let last_sync = status.history().next_back()?;
+    exact(spec, last_sync.sources(), last_sync.revisions())
+}
+
+/// Returns the exact spec of an automated sync that is requested or running, if Argo CD has found its commit on a branch.
+pub(crate) fn automated_sync_of_branch(application: &Object) -> Option<Spec> {
+    let sync = Application::of(application).operation().filter(|operation| operation.is_automated())?.sync();
+    let followed = Spec::of_application(application).with_sources(sync.sources()).filter(Spec::floats)?;
+    // With `retry.refresh`, each attempt resolves the branch again (`processRequestedAppOperation`, Argo CD 3.4).
+    let status = Application::of(application).status();
+    let running = status.operation_state().filter(|state| state.phase() == Some(OperationPhase::Running));
+    let attempt =
+        running.and_then(|state| exact(&followed, sync.sources(), state.sync_result()?.revisions()));
+    attempt.or_else(|| exact(&followed, sync.sources(), sync.revisions()))
+}
+
+/// Returns the exact spec to which a cluster has followed the branches of `spec`, by itself or by the pins of its agent.
+pub(crate) fn followed(application: &Object, spec: &Spec) -> Option<Spec> {
+    compared(application, spec)
+        .filter(|compared| !compared.floats())
+        .or_else(|| last_begun(application, spec))
+}
+
+/// Returns the revisions of the last sync in an Application's history. The list is empty if it has no history.
+pub(crate) fn last_synced(application: &Object) -> Vec<String> {
+    let status = Application::of(application).status();
+    let last_sync = status.history().next_back();
+    last_sync.map(|sync| cleaned(sync.revisions())).unwrap_or_default()
+}

@@ -1,0 +1,228 @@
+//! What a rollout says about a pin, and what the agent says about the spec that it holds in its place.
+//!
+//! A cluster that follows a branch can deploy a commit while its pin is on the way, which during an outage takes hours. Only the
+//! agent can know that, and only the planner knows the order of commits. So such a pin is a compare-and-swap: it names the
+//! deployment that it replaces. If the cluster has another one, the agent keeps that and reports it, and the planner decides anew.
+//! A look for commits names no deployment, so the comparison is made with the pin that follows it.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use strum::{Display, EnumString};
+use tiphys_model::Object;
+use tiphys_model::argocd::{AHEAD_OF_ROLLOUT, Application, PINNED_BY_DEPENDENCY, WAITING_FOR_DEPENDENCY};
+use tiphys_model::argocd::{DEPENDENCY_ERROR, annotation};
+use tiphys_model::object::ObjectExt as _;
+
+use crate::pinning::{DeploymentId, Spec};
+use crate::readiness::{Status, deployments, line};
+use crate::sync::held_spec;
+
+/// The reason for which a rollout gives a cluster a spec.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Display, EnumString)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+pub enum Purpose {
+    /// The cluster runs this spec already, and is to stay there.
+    Stay,
+    /// The cluster's turn for a change has come.
+    Step,
+    Hotfix,
+    Rollback,
+    /// The scout compares itself with its branches for a moment, and deploys nothing.
+    Look,
+}
+
+impl Purpose {
+    pub(crate) fn waits_for_dependencies(self) -> bool {
+        match self {
+            Self::Step => true,
+            Self::Stay | Self::Hotfix | Self::Rollback | Self::Look => false,
+        }
+    }
+}
+
+/// The annotation [`annotation::ROLLOUT_PIN`], whose text is `PURPOSE [REPLACES]`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Pin {
+    pub purpose: Purpose,
+    /// A deployment of which the planner knows that this pin may replace it.
+    pub replaces: Option<DeploymentId>,
+}
+
+impl Pin {
+    /// Returns `None` if the Application has no such annotation, or one with a purpose that this release does not know.
+    pub fn of(application: &Object) -> Option<Self> {
+        let mut words = application.annotation(annotation::ROLLOUT_PIN)?.split(' ');
+        let purpose = words.next()?.parse().ok()?;
+        Some(Self { purpose, replaces: words.next().map(|id| DeploymentId(id.to_owned())) })
+    }
+}
+
+impl fmt::Display for Pin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.replaces {
+            Some(DeploymentId(id)) => write!(f, "{} {id}", self.purpose),
+            None => write!(f, "{}", self.purpose),
+        }
+    }
+}
+
+/// Returns true if `wanted` has a version of a rollout's entry that has not been written to its `copy` yet.
+pub(crate) fn is_arriving(wanted: &Object, copy: &Object) -> bool {
+    wanted.annotation(annotation::ROLLOUT) != copy.annotation(annotation::ROLLOUT)
+}
+
+/// Returns the spec that a copy keeps in the place of the pin in `wanted`, or `None` if it may take that pin.
+pub(crate) fn kept_spec(wanted: &Object, copy: &Object) -> Option<Spec> {
+    let pin = Pin::of(wanted)?;
+    if copy.source_uid() != wanted.source_uid() {
+        return None;
+    }
+    let running = if held_spec::is_ahead_of_rollout(copy) {
+        Spec::of_application(copy)
+    } else if is_arriving(wanted, copy) {
+        possibly_newer(copy, &Spec::of_application(wanted), pin.purpose)?
+    } else if pin.purpose == Purpose::Rollback {
+        return None;
+    } else {
+        // Argo CD can start a sync from its last comparison with the branch just after the pin (`autoSync`, 3.4 to 3.6).
+        deployments::automated_sync_of_branch(copy)?
+    };
+    let pinned = Spec::of_application(wanted);
+    let id = running.deployment_id();
+    let is_expected = id == pinned.deployment_id() || Some(id) == pin.replaces;
+    (!is_expected && !pinned.floats()).then_some(running)
+}
+
+/// Returns true if `wanted` is a look for commits, and no pin has been compared with what its `copy` has deployed by itself.
+pub(crate) fn looks_after_following(wanted: &Object, copy: &Object) -> bool {
+    Pin::of(wanted).is_some_and(|pin| pin.purpose == Purpose::Look)
+        && (follows_branch(copy)
+            || held_spec::is_ahead_of_rollout(copy)
+            || held_spec::has_followed_before_look(copy))
+}
+
+/// Returns true if a copy deploys the commits of its branches. A dependent does so by the pins of its agent.
+fn follows_branch(copy: &Object) -> bool {
+    Spec::of_application(copy).is_automated() && Spec::of_application(&held_spec::as_wanted(copy)).floats()
+}
+
+/// Returns the exact spec that a copy deploys, if that may be newer than `pinned` without the planner's knowledge.
+fn possibly_newer(copy: &Object, pinned: &Spec, purpose: Purpose) -> Option<Spec> {
+    let written = Spec::of_application(copy);
+    let may_be_ahead = match purpose {
+        Purpose::Stay => written.is_automated() || held_spec::has_followed_before_look(copy),
+        Purpose::Step => follows_branch(copy) || held_spec::has_followed_before_look(copy),
+        // After a look, a hotfix has the newest commit, and a rollback is meant to go back.
+        Purpose::Hotfix | Purpose::Rollback | Purpose::Look => follows_branch(copy),
+    };
+    if !may_be_ahead {
+        return None;
+    }
+    if !written.floats() {
+        return Some(written);
+    }
+    let newest = Status::of(copy).exact_spec(&written);
+    let is_newest = newest.is_some_and(|newest| newest.deployment_id() == pinned.deployment_id());
+    if is_newest && !Application::of(copy).has_operation() {
+        return None;
+    }
+    deployments::last_begun(copy, &written)
+}
+
+/// The agent's word on an Application whose copy has another spec than the rollout has sent.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct AgentHold {
+    /// The status is about a deployment that the agent keeps, because the pin does not name it.
+    pub(crate) is_ahead: bool,
+    /// The status is about the last commits at which the Application's dependencies were ready.
+    pub(crate) follows_dependencies: bool,
+    /// Why the Application's dependencies keep it from its next spec.
+    pub(crate) wait: Option<String>,
+}
+
+impl AgentHold {
+    /// Reads the conditions that the agent has added to the status of an original.
+    pub(crate) fn of(original: &Object) -> Self {
+        let mut hold = Self::default();
+        for condition in Application::of(original).status().conditions() {
+            let kind = condition.kind();
+            hold.is_ahead |= kind == AHEAD_OF_ROLLOUT;
+            hold.follows_dependencies |= kind == PINNED_BY_DEPENDENCY;
+            if [WAITING_FOR_DEPENDENCY, DEPENDENCY_ERROR].contains(&kind) {
+                hold.wait = Some(line(condition.message()));
+            }
+        }
+        hold
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn source(target: &str) -> Value {
+        json!({"repoURL": "https://git.example.com/shop.git", "path": "web", "targetRevision": target})
+    }
+
+    fn application(target: &str, mark: &str) -> Object {
+        let spec = json!({"source": source(target), "syncPolicy": {"automated": {}}});
+        serde_json::from_value(
+            json!({"metadata": {"annotations": {annotation::ROLLOUT: mark}}, "spec": spec}),
+        )
+        .unwrap()
+    }
+
+    fn commit(digit: char) -> String {
+        digit.to_string().repeat(40)
+    }
+
+    #[test]
+    fn pin_has_the_text_that_other_releases_read() {
+        let mut copy = application(&commit('1'), "");
+        let pin = Pin { purpose: Purpose::Step, replaces: Some(Spec::of_application(&copy).deployment_id()) };
+        assert_eq!(pin.to_string(), "step 4129dbb75c117bc5");
+        copy.annotate(annotation::ROLLOUT_PIN, pin.to_string());
+        assert_eq!(Pin::of(&copy), Some(pin));
+    }
+
+    #[test]
+    fn running_sync_of_the_branch_is_kept() {
+        // The pin has commit 1.
+        for (case, purpose, has_pin, requested, resolved, expected) in [
+            ("before the pin", "step", false, '2', None, Some('2')),
+            ("just after the pin", "step", true, '2', None, Some('2')),
+            ("of the pinned commit", "step", false, '1', Some('1'), None),
+            ("retried with a newer commit", "step", false, '1', Some('3'), Some('3')),
+            ("after a rollback", "rollback", true, '2', None, None),
+        ] {
+            let mut wanted = application(&commit('1'), "new");
+            wanted.annotate(annotation::ROLLOUT_PIN, purpose);
+            let mut copy = if has_pin { wanted.clone() } else { application("main", "old") };
+            let sync = |digit| json!({"source": source("main"), "revision": commit(digit)});
+            copy.set_field(
+                "operation",
+                Some(json!({"sync": sync(requested), "initiatedBy": {"automated": true}})),
+            );
+            let state = resolved.map(|digit| json!({"phase": "Running", "syncResult": sync(digit)}));
+            copy.set_field("status", Some(json!({"operationState": state})));
+            let kept = kept_spec(&wanted, &copy).map(|spec| spec.targets()[0].clone());
+            assert_eq!(kept, expected.map(commit), "{case}");
+        }
+    }
+
+    #[test]
+    fn pin_of_the_newest_commit_replaces_an_older_sync() {
+        let mut wanted = application(&commit('2'), "new");
+        wanted.annotate(annotation::ROLLOUT_PIN, "step");
+        let mut copy = application("main", "old");
+        let sync =
+            json!({"status": "Synced", "revision": commit('2'), "comparedTo": {"source": source("main")}});
+        let history = json!([{"source": source("main"), "revision": commit('1')}]);
+        copy.set_field("status", Some(json!({"sync": sync, "history": history})));
+        assert_eq!(kept_spec(&wanted, &copy), None);
+    }
+}
