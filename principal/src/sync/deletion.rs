@@ -5,5 +5,6 @@
 
 pub(crate) mod catalog_keys;
 pub(crate) mod controller;
+pub(crate) mod delays;
 pub(crate) mod ledger;
 pub(crate) mod project_finalizer;

@@ -22,6 +22,7 @@ use crate::metrics::{Metrics, Verb};
 use crate::routing::mapping::scoped_repository;
 use crate::routing::status_queue::Urgency;
 use crate::routing::used_urls;
+use crate::sync::deletion::delays::DeletionDelays;
 use crate::sync::deletion::ledger::DeletionLedger;
 use crate::sync::operations::ids::OperationIds;
 use crate::sync::spec::inventory::Inventory;
@@ -44,6 +45,7 @@ pub(crate) struct Outbound {
     pub(crate) destinations: Arc<Destinations>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) operation_ids: OperationIds,
+    pub(crate) deletion_delays: DeletionDelays,
     /// Notified at each deletion of an AppProject, which makes deleted global projects stay in force for longer.
     project_deleted: Notify,
 }
@@ -53,7 +55,9 @@ impl Component for Outbound {
     async fn run(&self, cancel: CancellationToken) {
         self.date_requests_from_downtime();
         let global_projects = cancel.run_until_cancelled(self.end_deleted_global_projects());
-        tokio::join!(self.operation_ids.run(self.inventory.reconciler(), cancel.clone()), global_projects);
+        let deletions = cancel.run_until_cancelled(self.send_delayed_deletions());
+        let operation_ids = self.operation_ids.run(self.inventory.reconciler(), cancel.clone());
+        tokio::join!(operation_ids, global_projects, deletions);
     }
 
     /// Sends the change of a resource to the agents that it affects. Changes of copies are left to the mirrors.
@@ -106,12 +110,23 @@ impl Outbound {
         metrics: Arc<Metrics>,
     ) -> Self {
         Self {
+            deletion_delays: DeletionDelays::new(inventory.clone(), ledger.clone()),
             inventory,
             ledger,
             destinations,
             metrics,
             operation_ids: OperationIds::default(),
             project_deleted: Notify::new(),
+        }
+    }
+
+    /// Sends each delayed deletion when its delay has ended or changed. Never returns.
+    async fn send_delayed_deletions(&self) {
+        loop {
+            for (agent, key) in self.deletion_delays.next_changed().await {
+                self.on_hold(&agent, &key, false);
+                self.inventory.status_queue().push(key, Urgency::Paced);
+            }
         }
     }
 

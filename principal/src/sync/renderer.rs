@@ -10,6 +10,7 @@ use tiphys_model::argocd::{annotation, field};
 use tiphys_model::event::{Payload, newest_change};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Event, EventId, EventKind, Kind, Mode, Object, ResourceKey};
+use tiphys_rules::deletion_order::Delay;
 use tiphys_rules::sync::key_removal;
 use tiphys_rules::sync::operations::{self, Requested, waiting};
 use tiphys_rules::sync::outbox::{Acked, Item, Key};
@@ -23,7 +24,7 @@ use crate::routing::holds::Hold;
 
 impl Renderer for SyncTopic {
     /// Builds the event for an outbox item about a resource. Returns `None` if the agent's session does not support the kind, the
-    /// item is about an operation and comes too late, or the Application has to wait for its rollout.
+    /// item is about an operation and comes too late, or the Application or its deletion has to wait.
     fn render(&self, key: &Key, item: &Item<Outgoing>) -> Option<Event> {
         let (Key::Resource(key), Outgoing::Object(object)) = (key, item.value()) else { return None };
         let kind = key.kind;
@@ -34,6 +35,16 @@ impl Renderer for SyncTopic {
         if self.drop_if_too_late(key, item, object) {
             return None;
         }
+        let may_delete_copy = kind == Kind::Application
+            && self.agent.mode == Mode::Managed
+            && matches!(item, Item::State { .. } | Item::Request(_));
+        let delays = &self.sync.outbound.deletion_delays;
+        let delay = if may_delete_copy { delays.track(&self.agent.name, object) } else { None };
+        let awaits_successor = match delay {
+            Some(Delay::Moment | Delay::Dependent(_)) => return None,
+            Some(Delay::Successor(_)) => true,
+            None => false,
+        };
         let hold = self.hold(key, item, object)?;
         let event_kind = event_kind(item, kind.mode_at(self.agent.mode), object);
         let mut payload = self.payload(kind, item, object, &hold);
@@ -51,10 +62,13 @@ impl Renderer for SyncTopic {
             extensions.insert(key_removal::PERMISSION.to_owned(), keys.to_string());
         }
         let (id, resource_id) = resource_ids(object.name(), object.uid(), object.resource_version());
+        if awaits_successor {
+            payload.metadata.deletion_timestamp = None;
+        }
         Some(Event {
             source: String::new(),
             target: kind.target(),
-            id: distinct_id(id, item, &hold, removable_keys),
+            id: distinct_id(id, item, &hold, removable_keys, awaits_successor),
             resource_id,
             subject: Some(format!("{}/{}", object.namespace(), object.name())),
             sent_at: None,
@@ -295,8 +309,17 @@ fn event_kind(item: &Item<Outgoing>, mode: Mode, object: &Object) -> EventKind {
 /// Extends the ID of a resource version, so that different events about that version have different IDs.
 ///
 /// Otherwise a repeated acknowledgement of one would acknowledge the next: a newer pinned spec, the same event with the
-/// permission to remove keys, or the operation that follows a state.
-fn distinct_id(mut id: EventId, item: &Item<Outgoing>, hold: &Hold, removable_keys: Option<u32>) -> EventId {
+/// permission to remove keys, the deletion that has waited for a successor, or the operation that follows a state.
+fn distinct_id(
+    mut id: EventId,
+    item: &Item<Outgoing>,
+    hold: &Hold,
+    removable_keys: Option<u32>,
+    awaits_successor: bool,
+) -> EventId {
+    if awaits_successor {
+        id = EventId(format!("{id}_kept"));
+    }
     if let Hold::By(entry) = hold {
         id = EventId(format!("{id}_{}", entry.version));
     }

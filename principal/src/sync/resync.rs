@@ -197,7 +197,7 @@ impl Resync {
     }
 
     /// Repairs one difference that a resync has found. Returns true if the original was sent, or the copy was queued for a
-    /// decision about its deletion. A resource with an unacknowledged message is left alone.
+    /// decision about its deletion. A resource with an unacknowledged message is left alone, and a delayed deletion is no drift.
     ///
     /// `unknown_copy` is the agent's copy if the control plane's tree does not have it.
     fn repair(&self, agent: &Agent, name: &LeafName, unknown_copy: Option<Leaf>) -> bool {
@@ -212,7 +212,9 @@ impl Resync {
         // The tree may be outdated, so the current originals decide.
         if let Some(original) = self.inventory.original_for(agent, &key) {
             self.outbound.send(agent, key.kind, &original, SendAs::Create);
-            return true;
+            let is_delayed = key.kind == Kind::Application
+                && self.outbound.deletion_delays.track(&agent.name, &original).is_some();
+            return !is_delayed;
         }
         // Clusters keep merged entries when their original is gone.
         if key.kind.merged_entries().is_some() {

@@ -165,7 +165,8 @@ impl Inventory {
     }
 
     fn hold_reasons(&self, agent: &AgentName, application: &Object) -> Vec<String> {
-        let facts = self.hold_facts(agent, application);
+        let mut facts = self.hold_facts(agent, application);
+        facts.rollout = facts.rollout.or_else(|| self.holds.wait_of_next_commit(agent, application));
         hold_reasons::of(application, &facts, || self.project(project_of(application)), clock::now())
     }
 
