@@ -15,6 +15,7 @@ use super::outages::Outages;
 use super::overlay::{Delivery, Facts, Link};
 use super::shared_branches::SharedBranches;
 use crate::fleet::sessions::Agent;
+use crate::sync::deletion::delays;
 use crate::sync::deletion::ledger::DeletionLedger;
 use crate::sync::operations::requests::can_be_asked;
 use crate::sync::spec::ignored_dependencies;
@@ -84,7 +85,10 @@ impl FactSources {
             rollout.map(|it| format!("rollout {it} pins this Application: see `tiphys rollout status {it}`"));
         let mut notices = vec![
             (Notice::PinnedByRollout, pin.map(NoticeText::from)),
-            (Notice::DeletionHeld, self.ledger.held_message(name, stored).map(NoticeText::from)),
+            (
+                Notice::DeletionHeld,
+                delays::message(&self.inventory, &self.ledger, name, stored).map(NoticeText::from),
+            ),
         ];
         notices.extend(self.duplicates.notice(stored));
 

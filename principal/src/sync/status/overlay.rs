@@ -16,7 +16,7 @@ pub(crate) use self::plan::{
     Delivery, Facts, GraceState, Link, OutageEffect, OutageFacts, Report, ReturnedAs, StatusPlan, SyncRequest,
 };
 pub(crate) use self::sync::{is_ending, is_needless};
-pub(crate) use self::unknown::is_step;
+pub(crate) use self::unknown::{ComparedWith, is_step};
 
 /// Returns the next status of the `stored` Application, and what else is due.
 ///
@@ -42,7 +42,7 @@ pub(crate) fn overlay(
         unknown::show_outage(&mut plan, stored, facts, now);
         unknown::answer_refresh(&mut plan, stored, facts, now);
     }
-    hold::update(&mut plan, stored, facts, now);
+    hold::update(&mut plan, stored, &reported, facts, now);
     sync::gate_progressive_sync(&mut plan, stored, &reported, report);
     if report.is_none() {
         sync::answer(&mut plan, stored, facts, now);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tiphys_model::Object;
 use tiphys_model::argocd::Application;
 use tiphys_model::argocd::overlay::split;
-use tiphys_rules::dependencies::as_pinned;
+use tiphys_rules::dependencies::is_dependent;
 use tiphys_rules::pinning::Spec;
 use tiphys_rules::readiness::is_about_other_spec;
 use tiphys_rules::sync::annotations::has_refresh;
@@ -104,13 +104,13 @@ impl Grace {
 /// Returns true if the status of an original is about another spec than the one that its cluster gets under this `hold`. The
 /// agent's pin of that spec to the commit of a dependency is no other spec.
 pub(super) fn has_unseen_spec(original: &Object, hold: &Hold) -> bool {
-    let own_spec = || Spec::of(Application::of(original).spec().json());
+    let own_spec = || Spec::of_application(original);
     let spec = match hold {
         Hold::Free => own_spec(),
         Hold::By(entry) => entry.spec(own_spec).unwrap_or_else(own_spec),
         Hold::Awaited => return false,
     };
-    is_about_other_spec(original, &as_pinned(original, &spec).unwrap_or(spec))
+    is_about_other_spec(&Application::of(original).status(), &spec, is_dependent(original))
 }
 
 /// Returns true if a progressive sync has deployed the Application before, and no operation is under way. During an operation

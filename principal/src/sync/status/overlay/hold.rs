@@ -3,15 +3,23 @@
 use jiff::Timestamp;
 use tiphys_model::Object;
 use tiphys_model::argocd::SyncStatus;
-use tiphys_model::argocd::overlay::Hold;
+use tiphys_model::argocd::overlay::{Hold, Reported};
 use tiphys_model::timing::DISCONNECT_GRACE_PERIOD;
 use tiphys_rules::hold_reasons;
-use tiphys_rules::readiness::has_uncompared_edit;
+use tiphys_rules::pinning::Spec;
+use tiphys_rules::readiness::is_about_other_spec;
 
 use super::plan::{Facts, Link, REASON_INTERVAL, StatusPlan, after};
 use super::unknown::may_be_step;
 
-pub(super) fn update(plan: &mut StatusPlan, stored: &Object, facts: &Facts, now: Timestamp) {
+/// `previous` is the report that `stored` has.
+pub(super) fn update(
+    plan: &mut StatusPlan,
+    stored: &Object,
+    previous: &Reported,
+    facts: &Facts,
+    now: Timestamp,
+) {
     if matches!(facts.link, Link::NoAgent | Link::Unrouted(_)) {
         plan.overlay.hold = None;
         return;
@@ -20,7 +28,7 @@ pub(super) fn update(plan: &mut StatusPlan, stored: &Object, facts: &Facts, now:
     if !facts.serves_agent || plan.overlay.outage().is_some() {
         return;
     }
-    plan.overlay.hold = if has_waiting_edit(plan, stored, facts) {
+    plan.overlay.hold = if has_waiting_edit(plan, stored, previous, facts) {
         hold_of_edit(plan, stored, facts, now)
     } else {
         hold_of_deployment(plan, facts)
@@ -30,7 +38,7 @@ pub(super) fn update(plan: &mut StatusPlan, stored: &Object, facts: &Facts, now:
 /// Returns true if the report is about an earlier spec, and something is known to delay the present one.
 ///
 /// A difference alone proves nothing: an admission webhook on the cluster may rewrite every spec.
-fn has_waiting_edit(plan: &StatusPlan, stored: &Object, facts: &Facts) -> bool {
+fn has_waiting_edit(plan: &StatusPlan, stored: &Object, previous: &Reported, facts: &Facts) -> bool {
     if facts.is_mirror {
         return false;
     }
@@ -38,15 +46,19 @@ fn has_waiting_edit(plan: &StatusPlan, stored: &Object, facts: &Facts) -> bool {
         return true;
     }
     let delivery = facts.delivery;
+    let may_pin = delivery.is_pinned_by_rollout || delivery.follows_dependencies;
+    let is_about_earlier_spec =
+        |reported: &Reported| is_about_other_spec(&reported.status(), &Spec::of_application(stored), may_pin);
     let is_slow = facts.is_paused()
         || delivery.follows_dependencies
         || !matches!(facts.link, Link::Connected { is_far: false, .. });
     let may_be_delayed = plan.before.hold.as_ref().is_some_and(Hold::is_of_edit)
         || (delivery.is_pending && is_slow)
         || facts.holds.rollout.is_some()
-        || !hold_reasons::of_agent(&plan.reported).is_empty();
-    let may_pin = delivery.is_pinned_by_rollout || delivery.follows_dependencies;
-    may_be_delayed && has_uncompared_edit(stored, &plan.reported.status(), may_pin)
+        || !hold_reasons::of_agent(&plan.reported).is_empty()
+        // A dependent on a scout is compared with the edit while it looks for commits, and then returns to its held spec.
+        || (delivery.is_pinned_by_rollout && delivery.follows_dependencies && !is_about_earlier_spec(previous));
+    may_be_delayed && is_about_earlier_spec(&plan.reported)
 }
 
 fn hold_of_edit(plan: &mut StatusPlan, stored: &Object, facts: &Facts, now: Timestamp) -> Option<Hold> {

@@ -272,6 +272,10 @@ pub(super) fn gate_progressive_sync(
     if is_on_cluster {
         return;
     }
+    // The controller repeats a request that could not be sent only if the revisions change.
+    if let Some(unknown) = &mut plan.overlay.unknown {
+        unknown.hides_revisions = true;
+    }
     if !plan.before.replaces_sync_status(former) {
         // The step waits for its turn again. The old request would deploy a commit that the earlier steps have not passed.
         if queued(&plan.before).is_some() && !former.has_revisions_of(&plan.reported) {
@@ -289,10 +293,6 @@ pub(super) fn gate_progressive_sync(
         remove(plan);
     } else {
         plan.request = SyncRequest::Release;
-    }
-    // The revisions must change for the controller to repeat a request that it has seen as running.
-    if let Some(unknown) = &mut plan.overlay.unknown {
-        unknown.hides_revisions = true;
     }
 }
 

@@ -1,3 +1,5 @@
+mod borders;
+
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -164,6 +166,19 @@ fn held_edit_is_out_of_sync_whatever_the_cause() {
         stored.report(&status("Synced", "a1", "new"), &connected(), 3);
         assert!(stored.overlay().is_empty(), "{reason}");
     }
+}
+
+#[test]
+fn dependent_that_returns_from_a_look_is_out_of_sync() {
+    let delivery = Delivery { is_pinned_by_rollout: true, follows_dependencies: true, is_pending: false };
+    let facts = Facts { delivery, ..connected() };
+    let mut stored = Stored::new(&status("OutOfSync", "a1", "new")).edited();
+    stored.report(&synced(), &facts, 0);
+    assert_eq!(stored.shown(), "OutOfSync Healthy a1");
+
+    // A webhook may rewrite the spec on a cluster that has never reported the present one.
+    let mut rewritten = Stored::new(&synced()).edited();
+    assert!(rewritten.report(&synced(), &facts, 0).overlay.is_empty());
 }
 
 #[test]

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tiphys_model::Object;
 use tiphys_model::argocd::overlay::{Outage, OwedRefresh, Refresh, Reported, Unknown, split};
-use tiphys_model::argocd::{Application, HistoryEntry, Operation, annotation, field};
+use tiphys_model::argocd::{Application, Comparison, HistoryEntry, Operation, annotation, field};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::packed_json::PackedJson;
 use tiphys_rules::sync::annotations::has_refresh;
@@ -55,16 +55,14 @@ pub(super) fn show_outage(plan: &mut StatusPlan, stored: &Object, facts: &Facts,
 /// Makes the sync status `Unknown`, and decides whether the revisions are hidden.
 ///
 /// The ApplicationSet controller takes any change of the revisions for a new commit, also their return, and then syncs a step
-/// unless it is `Synced` (`UpdateApplicationSetApplicationStatus`, Argo CD 3.4 to 3.6). So hiding them makes the later steps wait, and has
-/// a sync requested again that could not be sent. But it would undo the rollback of a step, which is `OutOfSync`.
+/// unless it is `Synced` (`UpdateApplicationSetApplicationStatus`, Argo CD 3.4 to 3.6). So hiding them makes the later steps wait.
+/// But it would undo the rollback of a step, which is `OutOfSync`.
 fn make_unknown<'a>(plan: &'a mut StatusPlan, stored: &Object) -> &'a mut Unknown {
     let is_progressive = waiting::unstarted(stored).map(Operation::is_progressive_sync);
     // The controller would also write its request over that of a user (`createOrUpdateInCluster`, Argo CD 3.4 to 3.6).
     let has_users_request = is_progressive == Some(false) && may_be_step(stored);
     let hides_revisions = plan.reported.is_synced() && !has_users_request;
-    let unknown = plan.overlay.unknown.get_or_insert(Unknown { outage: None, hides_revisions });
-    unknown.hides_revisions |= is_progressive == Some(true);
-    unknown
+    plan.overlay.unknown.get_or_insert(Unknown { outage: None, hides_revisions })
 }
 
 /// Answers a refresh that an outage or a pause keeps from the cluster. `Server.Get` of Argo CD 3.4 to 3.6 returns only when the
@@ -156,9 +154,21 @@ fn judge_return(former: &Reported, report: &Reported) -> Option<ReturnedAs> {
     if report.is_synced() {
         return Some(ReturnedAs::Synced);
     }
-    let compared_to =
-        |report: &Reported| -> Value { report.status().sync().json()[field::COMPARED_TO].clone() };
-    let has_same_spec =
-        operations::equal_ignoring_empty_fields(Some(&compared_to(former)), Some(&compared_to(report)));
-    (former.is_synced() && has_same_spec && former.has_revisions_of(report)).then_some(ReturnedAs::Drifted)
+    let has_nothing_new = ComparedWith::of(former.status().sync()).is_that_of(report.status().sync());
+    (former.is_synced() && has_nothing_new).then_some(ReturnedAs::Drifted)
+}
+
+/// The revisions and the spec that Argo CD has compared a cluster with. Any others may be a real reason to sync.
+#[derive(Debug)]
+pub(crate) struct ComparedWith(Value);
+
+impl ComparedWith {
+    pub(crate) fn of(comparison: Comparison<'_>) -> Self {
+        let revisions: Vec<&str> = comparison.revisions().iter().collect();
+        Self(json!([revisions, comparison.json()[field::COMPARED_TO]]))
+    }
+
+    pub(crate) fn is_that_of(&self, comparison: Comparison<'_>) -> bool {
+        operations::equal_ignoring_empty_fields(Some(&self.0), Some(&Self::of(comparison).0))
+    }
 }

@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde_json::{Value, json};
 use tiphys_model::argocd::overlay::{Failure, Reported};
-use tiphys_model::argocd::{Application, Comparison, SyncStatus, field};
+use tiphys_model::argocd::{Application, SyncStatus};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Kind, Object, ResourceKey};
 use tiphys_rules::sync::operations::{self, Requested, waiting};
 use tokio::time::Instant;
 
-use crate::sync::status::overlay::ReturnedAs;
+use crate::sync::status::overlay::{ComparedWith, ReturnedAs};
 
 /// For this long after the return of an Application's revisions, the ApplicationSet controller may still act on it.
 pub(super) const RETURN_TIME: Duration = Duration::from_secs(30);
@@ -29,13 +28,12 @@ struct RecentReturn {
     time: Instant,
     /// True until the sync has been refused that would undo a drift. It is requested only when the earlier steps are healthy.
     awaits_request: bool,
-    /// The revisions and the spec that the report was compared with. Any others may be a real reason to sync.
-    comparison: Value,
+    comparison: ComparedWith,
 }
 
 impl Syncs {
     pub(super) fn note_return(&mut self, key: ResourceKey, kind: ReturnedAs, report: &Reported) {
-        let comparison = compared_with(report.status().sync());
+        let comparison = ComparedWith::of(report.status().sync());
         self.returns.insert(
             key,
             RecentReturn { time: Instant::now(), awaits_request: kind == ReturnedAs::Drifted, comparison },
@@ -45,8 +43,7 @@ impl Syncs {
     pub(super) fn recent_return(&self, application: &Object) -> Option<ReturnedAs> {
         let recent = self.returns.get(&application.key(Kind::Application))?;
         let status = Application::of(application).status();
-        let comparison = compared_with(status.sync());
-        let is_same = operations::equal_ignoring_empty_fields(Some(&comparison), Some(&recent.comparison));
+        let is_same = recent.comparison.is_that_of(status.sync());
         // A rollback that has waited for the cluster can follow its return at once.
         let is_synced = status.sync().status() == Some(SyncStatus::Synced);
         let kind = if is_synced { ReturnedAs::Synced } else { ReturnedAs::Drifted };
@@ -85,8 +82,4 @@ impl Syncs {
             self.returns.remove(key);
         }
     }
-}
-
-fn compared_with(comparison: Comparison<'_>) -> Value {
-    json!([Vec::from_iter(comparison.revisions().iter()), comparison.json()[field::COMPARED_TO]])
 }
