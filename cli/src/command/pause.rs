@@ -441,20 +441,26 @@ async fn exempt(site: &Site, request: Request) -> Result<(), Failure> {
 
     let pass = check(site, Command::Pass, request).await?;
     let pauses = in_force(&read_log(site).await?);
-    pass::check(&site.client, &site.namespace, &pass, &pauses).await.map_err(|error| match error {
-        pass::Error::Missing(_) => {
-            Failure::new(error.to_string()).remedy("give its namespace and name at the control plane")
-        }
-        pass::Error::Window(_) | pass::Error::Halted(_) | pass::Error::Unread(_) => {
-            Failure::new(error.to_string())
-        }
-    })?;
+    let notice =
+        pass::check(&site.client, &site.namespace, &pass, &pauses).await.map_err(|error| match error {
+            pass::Error::Missing(_) => {
+                Failure::new(error.to_string()).remedy("give its namespace and name at the control plane")
+            }
+            pass::Error::Window(_)
+            | pass::Error::Halted(_)
+            | pass::Error::Pinned { .. }
+            | pass::Error::Unread(_) => Failure::new(error.to_string()),
+        })?;
     let pass = append(site, pass, Position::End).await?;
 
     let synced = pass::sync(&site.client, &pass).await;
     let is_new_sync =
         synced.or_fail(format!("the changes of {} pass, but it cannot be synced", pass.application))?;
-    finish(&pass, if is_new_sync { requested } else { "a sync that was requested before passes, too" })
+    let sync = if is_new_sync { requested } else { "a sync that was requested before passes, too" };
+    if let Some(notice) = notice {
+        output::say(&notice);
+    }
+    finish(&pass, sync)
 }
 
 /// Reports the other pauses in force that last longer than `pause`, because deployments will not resume at its end. Whether
@@ -501,7 +507,7 @@ async fn preview(site: &Site, resume: &Record, format: Option<Format>) -> Result
         return format.print(&held, Table::default);
     }
     output::line(&format!(
-        "{} to {} · {} · {} that were requested meanwhile",
+        "{} to {} · {} · {} requested meanwhile",
         output::counted(held.changes, "change"),
         output::counted(held.agents, "cluster"),
         output::counted(held.deleted.len(), "deletion"),

@@ -18,14 +18,10 @@ use tokio::time::sleep;
 
 use self::wait::Goal;
 use crate::failure::Failure;
-use crate::operator::client::Route;
 use crate::operator::{ApiClient, Consent, Targets, with_query};
 use crate::output::{self, Format, Output, counted};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The remedy for a command that the principal refuses without a token.
-const LOGIN: &str = "use a kubeconfig with a token that has the permission, as `kubectl create token NAME` makes one; a principal \
-                     outside pods needs --web-port for that. With --metrics-login remote, a principal needs no token";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
@@ -183,8 +179,7 @@ impl RolloutClient<'_> {
         Ok(self.principals.get(&self.path).await?)
     }
 
-    /// Sends a command such as `rollback` for the rollout, and returns the rollout's state after it. If the principal answers
-    /// 401, the command is sent once more, to the principals' web port, where it carries the user's token.
+    /// Sends a command such as `rollback` for the rollout, and returns the rollout's state after it.
     async fn post(&self, command: &str, query: &[(&str, &str)]) -> Result<Report, Failure> {
         self.post_for(command, query).await
     }
@@ -195,24 +190,11 @@ impl RolloutClient<'_> {
         command: &str,
         query: &[(&str, &str)],
     ) -> Result<T, Failure> {
-        // The principal prefers the user of the token, if it gets one.
+        // The principal prefers the authenticated user, if there is one.
         let user = std::env::var("USER").unwrap_or_default();
         let query = query.iter().copied().chain([("updated_by", user.as_str())]);
         let path = with_query(&format!("{}/{command}", self.path), query);
-        match self.principals.post_once(&path, None::<&()>).await {
-            // A principal outside pods gets tokens only at its web port.
-            Err(error) if error.is(StatusCode::UNAUTHORIZED) => {
-                let web_port = ApiClient::of_route(&Route::default(), self.targets).await?;
-                web_port.post_once(&path, None::<&()>).await.map_err(|error| {
-                    if error.is_answer() {
-                        return error.into();
-                    }
-                    // The error's own remedy names options that this command lacks.
-                    Failure::new(format!("the command needs a token: {}", error.failure.what())).remedy(LOGIN)
-                })
-            }
-            answer => Ok(answer?),
-        }
+        Ok(self.principals.post_once(&path, None::<&()>).await?)
     }
 }
 

@@ -1,11 +1,17 @@
 //! Syncs an Application that is exempt from a pause of the fleet. Argo CD starts no automated syncs then.
 
-use kube::Client;
+use kube::api::ListParams;
+use kube::{Api, Client};
+use serde::Deserialize as _;
 use serde_json::{Value, json};
+use tiphys_kube::client::is_forbidden;
 use tiphys_kube::{compare_and_swap, kinds};
-use tiphys_model::argocd::{Application, Operation, ProjectSpec, field, project_of};
+use tiphys_model::argocd::{Application, HELD_BY_ROLLOUT, Operation, ProjectSpec, field, project_of};
 use tiphys_model::{Kind, Object};
 use tiphys_rules::pause::{Depth, Record, forbids_manual_syncs};
+use tiphys_rules::rollouts::plan::key_of;
+use tiphys_rules::rollouts::record::{At, Entry};
+use tiphys_rules::rollouts::{RECORDS, user_syncs};
 use tiphys_rules::sync::operations::waiting;
 
 use crate::earlier_releases;
@@ -27,23 +33,41 @@ pub enum Error {
          cluster, and try again"
     )]
     Halted(String),
+    #[error(
+        "rollout {rollout} pins {application} at {revisions}, so a sync would deploy nothing new: first run \
+         `tiphys rollout hotfix {rollout} --revision COMMIT --reason TEXT`, and then this command again"
+    )]
+    Pinned { application: String, rollout: String, revisions: String },
     #[error("the Application or its AppProject cannot be read: {0}")]
     Unread(#[from] kube::Error),
 }
 
 /// Checks that Argo CD would sync the Application of the exemption `pass` during `pauses`. If all of these pause only the
-/// agents, and not Argo CD, it is enough that the Application exists. `namespace` is the one with the control plane's
-/// AppProjects, whose sync windows are not checked if RBAC forbids the caller to read them.
-pub async fn check(client: &Client, namespace: &str, pass: &Record, pauses: &[Record]) -> Result<(), Error> {
+/// agents, and not Argo CD, it is enough that the Application exists, and that a rollout leaves it something to deploy.
+/// `namespace` is the one with the control plane's AppProjects.
+///
+/// Returns a notice for the user if the sync deploys a rollout's pin, and not the newest commit.
+pub async fn check(
+    client: &Client,
+    namespace: &str,
+    pass: &Record,
+    pauses: &[Record],
+) -> Result<Option<String>, Error> {
     let application = find(client, &pass.application).await?;
     let application = application.ok_or_else(|| Error::Missing(pass.application.clone()))?;
-    if pauses.iter().all(|pause| pause.depth == Depth::Agents) {
-        return Ok(());
+    let notice = check_pin(&application, pinning_entry(client, namespace, &application).await?)?;
+    if pauses.iter().any(|pause| pause.depth != Depth::Agents) {
+        check_manual_sync(client, namespace, &application).await?;
     }
-    if open_operation(&application).is_some_and(Operation::is_automated) {
-        return Err(Error::Halted(pass.application.clone()));
+    Ok(notice)
+}
+
+/// Checks that Argo CD would start a manual sync. Sync windows are not checked if RBAC forbids reading the AppProject.
+async fn check_manual_sync(client: &Client, namespace: &str, application: &Object) -> Result<(), Error> {
+    if open_operation(application).is_some_and(Operation::is_automated) {
+        return Err(Error::Halted(key_of(application)));
     }
-    let name = project_of(&application);
+    let name = project_of(application);
     match kinds::api(client, Kind::AppProject, Some(namespace)).get_opt(name).await {
         Ok(Some(project)) if forbids_manual_syncs(ProjectSpec::of(&project).json()) => {
             Err(Error::Window(name.to_owned()))
@@ -54,11 +78,52 @@ pub async fn check(client: &Client, namespace: &str, pass: &Record, pauses: &[Re
     }
 }
 
+/// Returns the notice of [`check`]. Fails if the cluster runs its pin already.
+fn check_pin(application: &Object, entry: Option<Entry>) -> Result<Option<String>, Error> {
+    let Some(entry) = entry else {
+        let pinned = Application::of(application).condition(HELD_BY_ROLLOUT);
+        return Ok(pinned
+            .map(|it| format!("a new commit also needs `tiphys rollout hotfix`, because {}", it.message())));
+    };
+    let revisions = entry.pinned().short_revisions();
+    if user_syncs::is_futile(application, &entry) {
+        return Err(Error::Pinned { application: key_of(application), rollout: entry.rollout, revisions });
+    }
+    Ok(match entry.at {
+        At::Pinned | At::Preview => {
+            Some(format!("the sync deploys {revisions}, the pin of rollout {}", entry.rollout))
+        }
+        At::Scout | At::Released => None,
+    })
+}
+
+/// Returns the entry with which a rollout pins an Application. Returns `None` if none does, or if RBAC forbids reading it.
+async fn pinning_entry(
+    client: &Client,
+    namespace: &str,
+    application: &Object,
+) -> Result<Option<Entry>, kube::Error> {
+    if Application::of(application).condition(HELD_BY_ROLLOUT).is_none() {
+        return Ok(None);
+    }
+    let api = Api::<Object>::namespaced_with(client.clone(), namespace, &kinds::resource(RECORDS));
+    let records = match api.list(&ListParams::default()).await {
+        Ok(records) => records,
+        Err(error) if is_forbidden(&error) => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let key = key_of(application);
+    let mut entries = records
+        .iter()
+        .filter_map(|record| Entry::deserialize(&record.data["spec"]["applications"][&key]).ok());
+    Ok(entries.find(|entry| entry.gone.is_none() && entry.is_held()))
+}
+
 /// Returns an Application's operation, unless that is a progressive sync which the principal withholds. An edit during the pause
 /// can cause such a one, and it must not be in the way of the hotfix.
 fn open_operation(application: &Object) -> Option<Operation<'_>> {
     let is_withheld = waiting::is_provoked(application) && waiting::unstarted(application).is_some();
-    Application::of(application).operation().filter(|_| !is_withheld)
+    if is_withheld { None } else { Application::of(application).operation() }
 }
 
 /// Reads the Application `NAMESPACE/NAME`. Returns `None` if it does not exist.

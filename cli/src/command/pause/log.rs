@@ -58,6 +58,9 @@ pub(super) async fn ask_principal(site: &Site, name: &str, mut request: Request)
     let parameters = parameters.iter().map(|(key, value)| (key.as_str(), value));
     let path = with_query(&format!("/api/cluster/{name}"), parameters);
     let answer: Value = ApiClient::of_principals(site).await?.post_once(&path, None::<&()>).await?;
+    if let Some(notice) = answer["notice"].as_str() {
+        output::say(notice);
+    }
     match earlier_releases::record_in_answer(answer) {
         Some(record) => Ok(record),
         None => read_log(site).await?.pop().or_fail("the command is not in the history yet"),

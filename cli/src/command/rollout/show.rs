@@ -181,6 +181,7 @@ pub(super) fn text(report: &Report, now: Timestamp) -> String {
     if let Some(problem) = &report.problem {
         lines.push(format!("not ready: {}", problem.message));
     }
+    lines.extend(report.warnings.iter().map(|warning| format!("warning: {warning}")));
     if report.unselected > 0 && report.unselected < report.applications {
         lines.push(format!(
             "{} pinned, but not selected: `tiphys rollout release {} --unselected` ends that",

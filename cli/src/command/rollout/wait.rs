@@ -116,9 +116,13 @@ impl Goal {
                     .remedy("give it to the others too, or begin to wait before its change is accepted")
             }
             Self::Revision { name: revision, .. } if report.state_of(revision).is_none() => {
-                Failure::new(format!("the time is over, and no change has {revision}")).remedy(
+                let message = format!("the time is over, and no change has {revision}");
+match &report.waiting_for {
+Some(cause) => Failure::new(format!("{message}; {cause}")),
+None => Failure::new(message).remedy(
                     "name the newest commit of the branch with at least 7 digits, or an exact digest or chart version",
-                )
+                ),
+}
             }
             Self::Newest | Self::Revision { .. } => Failure::new("the time is over, and nothing is decided"),
             Self::Hotfix(_) => Failure::new("the time is over, and the hotfix is not accepted").remedy(
@@ -165,8 +169,14 @@ fn judge_revision(revision: &str, accepted_before: u64, report: &Report, first_c
         Some(Stage::Accepted) => {
             // The report says how the clusters fare with the newest accepted change only.
             let is_replaced = change.is_some_and(|change| change.number < report.accepted.change);
-            let reservations = if is_replaced { String::new() } else { show::reservations(report) };
-            Verdict::Accepted(format!("{revision} is accepted{reservations}"))
+            if is_replaced {
+                return Verdict::Accepted(format!("{revision} is accepted"));
+            }
+            let pending = match report.accepted.pending {
+                0 => String::new(),
+                clusters => format!("; it is pending on {}", output::counted(clusters, "cluster")),
+            };
+            Verdict::Accepted(format!("{revision} is accepted{}{pending}", show::reservations(report)))
         }
         Some(Stage::Rejected | Stage::RolledBack) if !may_get_another_try => {
             let reason = change.and_then(|change| change.reason.as_deref()).unwrap_or_default();
@@ -183,6 +193,17 @@ fn judge_revision(revision: &str, accepted_before: u64, report: &Report, first_c
     }
 }
 
+/// Returns the end of a sentence that says how paused clusters get a hotfix. It is empty if none is paused.
+fn paused_clusters(report: &Report) -> String {
+    match report.waves.iter().flat_map(|wave| &wave.clusters).filter(|cluster| cluster.is_paused).count() {
+        0 => String::new(),
+        paused => format!(
+            "; a pause keeps it from {}, until `tiphys fleet resume` or `tiphys fleet pass NAMESPACE/APPLICATION`",
+            output::counted(paused, "cluster")
+        ),
+    }
+}
+
 fn judge_hotfix(subject: &Subject, report: &Report, first_change: u64) -> Verdict {
     let is_meant = |change: &PastChange| match subject {
         Subject::Change(number) => change.number == *number,
@@ -193,8 +214,11 @@ fn judge_hotfix(subject: &Subject, report: &Report, first_change: u64) -> Verdic
     match recent.find(|change| change.state == Stage::Accepted && change.hotfix.is_some() && is_meant(change))
     {
         Some(change) => Verdict::Accepted(format!(
-            "change {} is accepted as a hotfix: {}; `tiphys rollout status {}` shows the clusters that have yet to deploy it",
-            change.number, change.summary, report.name
+            "change {} is accepted as a hotfix: {}; `tiphys rollout status {}` shows the clusters that have yet to deploy it{}",
+            change.number,
+            change.summary,
+            report.name,
+            paused_clusters(report)
         )),
         None => Verdict::Undecided(format!("the hotfix is requested; {}", show::progress(report))),
     }
@@ -316,12 +340,11 @@ mod tests {
     #[test]
     fn accepted_revision_names_broken_and_late_clusters() {
         let accepted = json!({"accepted": {
-            "change": 1, "revisions": ["1.0.1"], "healthy": 2, "pending": 0, "late": 3, "earlier": [0],
+            "change": 1, "revisions": ["1.0.1"], "healthy": 2, "pending": 1, "late": 3, "earlier": [0],
             "broken": [{"agent": "edge-2", "reason": "Degraded"}],
         }});
         let verdict = goal_of("1.0.1", 0).judge(&report(&["accepted"], &accepted), 1);
-        let line =
-            "1.0.1 is accepted, but broken on 1 cluster: edge-2 (Degraded); it has yet to reach 3 clusters";
+        let line = "1.0.1 is accepted, but broken on 1 cluster: edge-2 (Degraded); it has yet to reach 3 clusters; it is pending on 1 cluster";
         assert_eq!(verdict, Verdict::Accepted(line.to_owned()));
     }
 

@@ -50,6 +50,9 @@ pub(super) struct Issued {
     acked: usize,
     total: usize,
     record: Record,
+    /// Set if the sync of an exemption deploys a rollout's pin, and not the newest commit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    notice: Option<String>,
 }
 
 impl From<Invalid> for Refused {
@@ -102,7 +105,7 @@ async fn check_and_issue(
     let position = if request.if_version.is_some() { Position::Next } else { Position::End };
 
     let record = request.check(command, &fleet.log(), clock::now())?;
-    check_target(fleet, &record).await?;
+    let notice = check_target(fleet, &record).await?;
     if command == Command::Pass {
         check_paused(fleet, &principal.applications, &record.application)?;
     }
@@ -110,7 +113,8 @@ async fn check_and_issue(
     if relevant(&fleet.log(), clock::now()).iter().any(|older| record.may_replace(older)) {
         credentials.require("/tiphys/fleet/resume").await?;
     }
-    issue(fleet, record, position, user).await
+    let Json(issued) = issue(fleet, record, position, user).await?;
+    Ok(Json(Issued { notice, ..issued }))
 }
 
 /// Fails unless the Application `name` (`NAMESPACE/NAME`) is on a paused cluster. An exemption from a pause also syncs the
@@ -132,15 +136,15 @@ fn check_paused(
 }
 
 /// Refuses a command that would have no effect, often because of a typing mistake: its selector matches no agent, or it
-/// exempts an Application that does not exist or could not be synced.
-async fn check_target(fleet: &PauseController, record: &Record) -> Result<(), Refused> {
+/// exempts an Application that does not exist or could not be synced. Returns the notice of [`pass::check`].
+async fn check_target(fleet: &PauseController, record: &Record) -> Result<Option<String>, Refused> {
     let are_clusters_known = fleet.clusters.is_read();
     if are_clusters_known && !record.may_select_none(&fleet.log()) && fleet.selected(record).is_empty() {
         let message = format!("selector: the cluster Secret of no agent matches {}", record.selector);
         return Err(Refused(StatusCode::BAD_REQUEST, message));
     }
     if record.command != Command::Pass {
-        return Ok(());
+        return Ok(None);
     }
 
     let client = fleet.maps.clone().into_client();
@@ -149,7 +153,9 @@ async fn check_target(fleet: &PauseController, record: &Record) -> Result<(), Re
     checked.map_err(|error| {
         let status = match error {
             pass::Error::Missing(_) => StatusCode::NOT_FOUND,
-            pass::Error::Window(_) | pass::Error::Halted(_) => StatusCode::CONFLICT,
+            pass::Error::Window(_) | pass::Error::Halted(_) | pass::Error::Pinned { .. } => {
+                StatusCode::CONFLICT
+            }
             pass::Error::Unread(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
         Refused(status, error.to_string())
@@ -275,6 +281,7 @@ impl Issued {
             acked: obeying.count(),
             total: selected.len(),
             record,
+            notice: None,
         }
     }
 }
