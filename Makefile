@@ -5,7 +5,7 @@ SHELL := bash
 .NOTPARALLEL:
 .PHONY: help demo test test-slow web lint generate api-servers brokers argocd pods peers binaries images build bench
 .PHONY: compile ignored-tests small-benchmarks tidy format scripts deployment-files release-dry-run dependencies clippy rustdoc
-.PHONY: conformance manifest-check catalog-clients quick-start journeys small-fleet on-nodes first-cluster direct-clusters
+.PHONY: conformance manifest-check catalog-clients quick-start journeys rollout-with-pods short-histories small-fleet on-nodes first-cluster direct-clusters
 .PHONY: build-distributed docker-up run-distributed coverage
 .PHONY: nightly simulate mutants chaos long-journeys nightly-images gitops upgrades fuzz rules without-kafka providers spire advisories
 .PHONY: cert-manager cert-manager-controllers previous-release histories
@@ -131,10 +131,19 @@ quick-start: build
 brokers: build ## Events and votes with a real Kafka, and agents through a real NATS
 	hack/brokers.sh $(cargo-test) --test real -- brokers:: --test-threads 4
 
-argocd: journeys $(if $(JOURNEYS),,small-fleet) ## Journeys with Argo CD's components and its command; JOURNEYS selects some
+argocd: journeys $(if $(JOURNEYS),,rollout-with-pods short-histories small-fleet) ## Journeys with Argo CD's components and its command; JOURNEYS selects some
 
 journeys: images build
 	$(nodes) --clusters 4 --crds cli/src/daemon/embedded/crds -- $(cargo-test) --test journeys -- $(JOURNEYS)
+
+# It needs all four clusters, so it cannot share the run of the other journeys.
+rollout-with-pods: images build
+	$(nodes) --clusters 4 --crds cli/src/daemon/embedded/crds -- $(cargo-test) --test journeys -- imageless
+
+short-replays := dependency-pinned-back pin-waits-for-dependency rollback-waits-for-dependency rename-under-rollout \
+  rollout-created-during-outage
+short-histories: build
+	hack/tools.sh $(bin)/bench histories --replay $(short-replays:%=test/histories/replays/%.steps)
 
 small-fleet: build
 	$(kube) --crds manifests/crds -- $(bin)/bench fleet --agents 5 --applications 50 --projects 3 \
@@ -178,13 +187,14 @@ bench: ## Builds target/release/tiphys and target/release/bench
 
 nightly: simulate mutants chaos long-journeys previous-release gitops upgrades cert-manager fuzz rules without-kafka providers spire advisories ## The next thirteen tasks, and advisories of dependencies
 
-simulate: bench ## 5,000 fresh seeds of the simulation, each twice, and 500 with rollouts
+simulate: bench ## 5,000 fresh seeds of the simulation, each twice, 500 with rollouts, and 500 orders of events for their planner
+	PROPTEST_RNG_SEED=$$(date +%s) PROPTEST_CASES=500 cargo test --locked -p tiphys-rules orders
 	$(CARGO_TARGET_DIR)/release/bench simulate --first $$(date +%s)0000 --seeds 5000 --twice
 	$(CARGO_TARGET_DIR)/release/bench simulate --first $$(date +%s)0000 --seeds 500 --rollouts
 
 # Each mutant needs a build, so each day of the week takes its own share. Shrinking a failed property would only cost time.
 mutants: SHARD ?= $(shell date +%w)/7
-mutants: ## Breaks the rules of deletion, ownership, pause and outbox, and expects failing tests; SHARD=0/1 tries all
+mutants: ## Breaks the rules of deletion, ownership, pause, outbox, rollouts, dependencies and statuses, and expects failing tests; SHARD=0/1 tries all
 	cargo mutants --version || cargo install --locked cargo-mutants@27.1.0
 	mkdir -p $(CARGO_TARGET_DIR)
 	env -u CARGO_TARGET_DIR CARGO_INCREMENTAL=1 PROPTEST_MAX_SHRINK_ITERS=0 \
@@ -199,7 +209,7 @@ histories: build ## Random operations and faults with real Argo CD, checked agai
 	  $(if $(MINUTES),--minutes '$(MINUTES)') $(if $(WITHOUT),--without '$(WITHOUT)') $(if $(REPLAY),--replay $(REPLAY))
 
 long-journeys: ## The journeys that `make argocd` leaves out: Applications at rest, restarts, alarms, dependencies, and rollouts with latecomers and pods
-	$(MAKE) journeys JOURNEYS='quiet alarms restarts paged window dark'
+	$(MAKE) journeys JOURNEYS='quiet alarms restarts paged window dark powerless hasty'
 	$(MAKE) journeys JOURNEYS='trailing crowded staged operated'
 	$(MAKE) journeys JOURNEYS='crashing shortlived collapsed imageless scaled'
 

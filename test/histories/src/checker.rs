@@ -77,7 +77,13 @@ pub enum Exception {
     OrderNeedsAutomatedSync,
     NewApplicationSynced,
     RenamedDependentWaits,
+    DependencyPinnedUnderRollout,
+    RenameNotRolledBack,
+    PassDeploysPin,
+    RollingSyncMissesPin,
+    RollingSyncReplacesRequest,
     LastKnownStatus,
+    ChangedWithoutController,
     CommitNotSeen,
 }
 

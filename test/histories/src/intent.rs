@@ -234,7 +234,8 @@ impl Intent {
         };
         self.earlier_commits.push(self.head);
         self.head = commit;
-        self.overridden.clear();
+        // A commit does not reach a `db` with a fixed revision.
+        self.overridden.retain(|target| target.app == App::Db && self.db_revision.is_some());
         self.is_edited_since_commit = false;
     }
 

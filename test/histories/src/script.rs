@@ -123,6 +123,13 @@ pub struct Script {
 }
 
 impl Script {
+    /// Returns true if both scripts have the same mapping, and neither has a fault or a pause that would disturb the other.
+    pub fn can_share_fleet_with(&self, other: &Self) -> bool {
+        let mut steps = self.steps.iter().chain(&other.steps);
+        self.features.has(Feature::ByDestination) == other.features.has(Feature::ByDestination)
+            && !steps.any(|timed| matches!(timed.step, Step::Fleet(_)))
+    }
+
     fn read_step(&mut self, line: &str, intent: &mut Intent) -> anyhow::Result<()> {
         let (at, step) = line.split_once(char::is_whitespace).context("a line has a time and a step")?;
         let at = seconds(at)?;
@@ -192,9 +199,8 @@ mod tests {
 
     #[test]
     fn kept_replays_are_valid_scripts() {
-        let list = |name| std::fs::read_dir(format!("{}/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap();
-        let entries = list("replays").chain(list("replays/mended"));
-        let paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).filter(|it| it.is_file()).collect();
+        let entries = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/replays")).unwrap();
+        let paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
         assert!(!paths.is_empty());
         for path in paths {
             let script = std::fs::read_to_string(&path).unwrap().parse::<Script>();

@@ -16,6 +16,7 @@ const MESSAGE_LENGTH: usize = 160;
 pub(super) struct Exit {
     pub(super) outcome: Outcome,
     pub(super) stdout: String,
+    pub(super) stderr: String,
 }
 
 impl Exit {
@@ -28,13 +29,21 @@ impl Exit {
 
 pub(super) async fn run(mut command: Command) -> anyhow::Result<Exit> {
     let Ok(output) = timeout(TIMEOUT, command.output()).await else {
-        return Ok(Exit { outcome: Outcome::Failed("it hangs".to_owned()), stdout: String::new() });
+        return Ok(Exit {
+            outcome: Outcome::Failed("it hangs".to_owned()),
+            stdout: String::new(),
+            stderr: String::new(),
+        });
     };
     let output = output.with_context(|| format!("cannot run {:?}", command.as_std()))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     anyhow::ensure!(!stderr.contains("panicked at"), "{:?}: {stderr}", command.as_std());
     let outcome = if output.status.success() { Outcome::Done } else { Outcome::Failed(message(&stderr)) };
-    Ok(Exit { outcome, stdout: String::from_utf8_lossy(&output.stdout).into_owned() })
+    Ok(Exit {
+        outcome,
+        stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+        stderr: stderr.into_owned(),
+    })
 }
 
 /// Finds the error in what a command has printed. Tiphys begins it with `error:`, and Argo CD logs it last, in JSON.

@@ -10,6 +10,9 @@ use tokio::time::{Instant, sleep};
 
 use super::Scenario;
 
+/// The length to which commands abbreviate a commit.
+const SHORT_HASH: usize = 7;
+
 /// The time of a round, which stands at zero during the setup.
 #[derive(Clone, Default)]
 pub(super) struct Clock(Arc<OnceLock<Instant>>);
@@ -83,7 +86,7 @@ impl Recorder {
     pub(super) fn commit_of(&self, revision: &str) -> Option<u32> {
         (1..)
             .zip(self.revisions.lock().iter())
-            .find(|(_, known)| *known == revision)
+            .find(|(_, known)| revision.len() >= SHORT_HASH && known.starts_with(revision))
             .map(|(commit, _)| commit)
     }
 

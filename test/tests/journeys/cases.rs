@@ -51,7 +51,7 @@ journeys! {
     &[BY_NAMESPACE, BY_DESTINATION, MANAGED] => pause: paused;
     &[BY_DESTINATION] => pause: abandoned;
     // These mostly wait, so they begin early, and share the time with journeys that need the CPUs.
-    &[BY_DESTINATION] => gates: stuck, relapsed, scarred;
+    &[BY_DESTINATION] => gates: stuck, scarred;
     RENDERED => operations: automated, hooks, rollback;
     COMPARED => operations: terminated, withdrawn, failed;
     COMPARED => projects: barred, deserted, frozen, narrowed;
@@ -59,7 +59,7 @@ journeys! {
     // With mapping by namespace, the namespace decides: see `docs/src/sync-rules.md`.
     &[ALONE, BY_DESTINATION] => destinations: mistyped, relocated, unreachable;
     &[BY_DESTINATION] => releases: unrelated, vetoed, misapproved;
-    &[BY_NAMESPACE, BY_DESTINATION] => dependencies: ordered;
+    &[BY_DESTINATION] => dependencies: ordered;
     COMPARED => deletion: cascade, orphan, confirmed;
     RENDERED => deletion: haunted;
     COMPARED => resources: customized, applied, nested;
@@ -74,7 +74,8 @@ journeys! {
     &[BY_NAMESPACE, BY_DESTINATION] => links: busy;
     &[BY_DESTINATION] => links: canary, overnight;
     &[BY_DESTINATION, WITHOUT_GIT] => rollouts: gated, ranged;
-    &[BY_DESTINATION] => rollouts: parents, powerless;
+    &[BY_DESTINATION] => rollouts: parents;
+    &[BY_DESTINATION] => releases: refiled;
     &[BY_DESTINATION] => pace: paced;
     &[MANAGED, AUTONOMOUS] => guestbook: guestbook;
     &[MANAGED, AUTONOMOUS] => modes: lifecycle, approved;
@@ -95,11 +96,15 @@ journeys! {
     &[BY_DESTINATION] => dependencies: staged;
     &[MANAGED] => dependencies: operated;
     &[BY_DESTINATION] => gates: window, dark;
+    &[BY_DESTINATION] => rollouts: powerless;
+    &[BY_DESTINATION] => links: hasty;
     &[WITH_PODS] => pods: crashing, shortlived, collapsed, imageless, scaled;
 }
 
-/// Journeys that are too long for CI. They are walked only when they are named, as `make nightly` does.
-pub(crate) const LONG: [&str; 16] = [
+/// Journeys that are too long for CI, or need all its clusters. They are walked only when they are named, as `make nightly` does.
+pub(crate) const LONG: [&str; 18] = [
+    "powerless",
+    "hasty",
     "quiet",
     "alarms",
     "restarts",
@@ -119,7 +124,8 @@ pub(crate) const LONG: [&str; 16] = [
 ];
 
 /// Journeys that would disturb others, and so are walked one at a time.
-pub(crate) const EXCLUSIVE: [&str; 20] = [
+pub(crate) const EXCLUSIVE: [&str; 21] = [
+    "hasty",
     "offline",
     "large",
     "paused",

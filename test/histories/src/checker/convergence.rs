@@ -1,12 +1,18 @@
 //! Promise 4: when the faults have ended and all is approved, every cluster reaches the wanted version. A history ends only then.
 
 use super::timeline::Timeline;
-use super::{Breach, Verdict};
+use super::{Breach, Exception, Verdict};
 use crate::history::{Fact, History, or_nothing};
-use crate::step::Target;
+use crate::script::Feature;
+use crate::step::{Operation, Step, Target};
 
 pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
     for target in timeline.targets() {
+        let mut syncs = timeline.attempts(Step::On(Operation::Sync, target), ..);
+        if timeline.has(Feature::RollingSync) && syncs.any(|sync| timeline.may_be_pinned(target, sync.began))
+        {
+            verdict.excuse(Exception::RollingSyncMissesPin);
+        }
         if let Some(detail) = difference(timeline, target) {
             verdict.report(Breach::NeverArrived, target, timeline.history.end, detail);
         }

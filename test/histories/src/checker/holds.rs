@@ -61,10 +61,7 @@ fn check_rollout(timeline: &Timeline<'_>, deployment: &Deployment, verdict: &mut
             && delivery(it) < deployment.requested_at
             && timeline.kept_commit(it, target.cluster) < to.commit
     });
-    let is_let_through = timeline.successes().any(|it| {
-        it.step == Step::On(Operation::Pass, target) && it.commit == Some(to.commit) && it.began <= at
-    });
-    if is_let_through || is_repeated(timeline, deployment, rollback.map_or(Duration::ZERO, delivery)) {
+    if is_repeated(timeline, deployment, rollback.map_or(Duration::ZERO, delivery)) {
         return;
     }
     let since = rollback.map_or(Duration::ZERO, |rollback| rollback.began);
@@ -141,6 +138,8 @@ fn check_dependency(timeline: &Timeline<'_>, deployment: &Deployment, verdict: &
     }
     // Commits are ordered only on a branch that both follow, or have followed while the dependent existed.
     let created = timeline.states(target).next().map_or(at, |(first, _)| first);
+    // The agent has let it in a moment before its workload was seen.
+    let created = created.saturating_sub(WATCH_LAG);
     let was_followed = |time| timeline.intent(time).db_revision.is_none();
     let settled = timeline.outages_and_pauses(target.cluster).settled_before(at);
     let has_same_branch = was_followed(created) || was_followed(settled.max(created));
@@ -159,6 +158,14 @@ fn check_dependency(timeline: &Timeline<'_>, deployment: &Deployment, verdict: &
     }
     if deployment.is_manual || !features.has(Feature::Automated) {
         return verdict.excuse(Exception::OrderNeedsAutomatedSync);
+    }
+    let was_db_pinned =
+        !was_followed(before_change) || timeline.has_attempt(&[Step::PinDb], before_change..=at);
+    let has_healthy_db = timeline.ran(Target { app: App::Db, ..target }, since..=at, |db| db.is_healthy);
+    let has_had_rollout =
+        !features.is_add_on(App::Db) && timeline.intent(at).rollout != RolloutState::NotCreated;
+    if was_db_pinned && has_healthy_db && has_had_rollout {
+        return verdict.excuse(Exception::DependencyPinnedUnderRollout);
     }
     let detail = format!("got {to} before db was healthy with v{needed_commit} or later");
     verdict.report(Breach::PassedDependency, target, at, detail);

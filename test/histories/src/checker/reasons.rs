@@ -10,7 +10,7 @@ use super::timeline::Timeline;
 use super::{Breach, Exception, Verdict};
 use crate::history::{Row, Version, Workload, or_nothing};
 use crate::script::Feature;
-use crate::step::{Notice, Step, Target};
+use crate::step::{Cluster, Notice, Step, Target};
 
 /// A refresh can take this long. Argo CD takes a second request in that time for the same one, although it may have read Git already.
 const REFRESH_TIME: Duration = Duration::from_secs(8);
@@ -47,10 +47,14 @@ fn check_row(
     let is_paused =
         pauses(timeline.history, target.cluster).any(|it| it.command.began < since && deadline < it.until);
     let is_explained = following.any(|(time, row)| explains(timeline, target, time, row, at_rest, is_paused));
-    if moves_soon || is_explained || deadline > timeline.history.end {
+    if moves_soon
+        || is_explained
+        || deadline > timeline.history.end
+        || timeline.intent(deadline).wanted(target).is_none()
+    {
         return;
     }
-    if !is_paused && may_be_unseen(timeline, target, runs, since) {
+    if !is_paused && may_be_unseen(timeline, target, runs, since, at) {
         return verdict.excuse(Exception::CommitNotSeen);
     }
     let detail = format!(
@@ -100,15 +104,23 @@ fn messages_at_rest<'a>(timeline: &Timeline<'a>) -> BTreeSet<&'a str> {
 }
 
 /// Returns true if the workload lacks only commits of which Argo CD may not have heard.
-fn may_be_unseen(timeline: &Timeline<'_>, target: Target, runs: Option<Version>, since: Duration) -> bool {
+fn may_be_unseen(
+    timeline: &Timeline<'_>,
+    target: Target,
+    runs: Option<Version>,
+    since: Duration,
+    at: Duration,
+) -> bool {
     let Some(runs) = runs else { return false };
     let mut last_refresh = None;
     for action in timeline.successes().filter(|action| action.began <= since) {
         let (Step::Commit(_, notice) | Step::Refresh(notice)) = action.step else { continue };
         let may_be_merged =
             last_refresh.replace(action.ended).is_some_and(|last| action.began < last + REFRESH_TIME);
-        // A pinned Application does not look at the branch when it polls.
-        let is_blind = notice == Notice::Poll && timeline.may_be_pinned(target, since);
+        // A pinned Application does not look at the branch when it polls, and a scout can miss a webhook during its pause.
+        let was_scout_paused = pauses(timeline.history, Cluster::First)
+            .any(|pause| (pause.command.began..pause.until).contains(&action.ended) && pause.until <= at);
+        let is_blind = (notice == Notice::Poll || was_scout_paused) && timeline.may_be_pinned(target, since);
         if !may_be_merged && !is_blind && timeline.intent(action.began).head.number > runs.commit {
             return false;
         }

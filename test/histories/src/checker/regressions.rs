@@ -52,7 +52,9 @@ fn may_go_back(timeline: &Timeline<'_>, deployment: &Deployment, from: Version) 
     let settled = disturbances.settled_before(requested_at);
     let names_commit =
         |step, since| timeline.attempts(step, since..=at).any(|it| it.commit == Some(to.commit));
-    if deployment.is_manual && names_commit(Step::On(Operation::Rollback, target), settled) {
+    // The ApplicationSet controller patches its request into a rollback that has just been set, which then looks automated.
+    let may_be_manual = deployment.is_manual || timeline.has(Feature::RollingSync);
+    if may_be_manual && names_commit(Step::On(Operation::Rollback, target), settled) {
         return true;
     }
     let was_pinned = timeline.intent(settled).db_revision == Some(to.commit);

@@ -243,7 +243,7 @@ fn production_needs_healthy_canary_and_approval() {
     case.keeps("0 rollout create; 80 rollout delete");
     case.breaks("10 rollout create", PassedRollout);
     case.breaks("1 rollout create!", PassedRollout);
-    case.keeps("0 rollout create; 80 pass edge-2/web =2");
+    case.breaks("0 rollout create; 80 pass edge-2/web =2", PassedRollout);
     let taken_back = "0 rollout create; 52 edge-1/web runs 2; 53 rollout approve =2; 55 edge-2/web runs 2;
         57 rollout rollback; 59 edge-2/web runs 1";
     case.breaks(taken_back, PassedRollout);
@@ -298,6 +298,76 @@ fn pinned_dependency_holds_only_older_dependents() {
     };
     case.breaks("50 edge-1/web runs 2", PassedDependency);
     case.keeps("12 add-cluster edge-3; 13 edge-3/db runs 1; 15 edge-3/web runs 2");
+}
+
+#[test]
+fn dependency_under_rollout_excuses_only_while_it_is_pinned() {
+    let case = Case {
+        promise: Promise::Holds,
+        features: "automated db dependency rollout",
+        common: "0 rollout create; 5 commit break-db by poll; 10 pin-db =1; 100 commit good by poll; 120 edge-1/web runs 3",
+    };
+    case.needs("", DependencyPinnedUnderRollout);
+    case.breaks("20 unpin-db", PassedDependency);
+    case.breaks("20 edge-1/db fails 1", PassedDependency);
+}
+
+#[test]
+fn exemption_must_deploy_the_pin_that_it_names() {
+    let case = Case {
+        promise: Promise::Truth,
+        features: "automated rollout",
+        common: "0 rollout create; 5 commit good by poll; 8 pause; 10 commit good by poll; 50 pass edge-1/web =2",
+    };
+    case.needs("52 edge-1/web runs 2", PassDeploysPin);
+    case.breaks("", CommandWithoutEffect);
+}
+
+#[test]
+fn rollback_leaves_only_a_renamed_application() {
+    let case = Case {
+        promise: Promise::Truth,
+        features: "automated rollout",
+        common: "0 rollout create; 50 rollout rollback",
+    };
+    case.needs("5 commit rename by poll; 20 edge-1/site runs 2", RenameNotRolledBack);
+    case.breaks("5 commit good by poll; 20 edge-1/web runs 2", CommandWithoutEffect);
+}
+
+#[test]
+fn manual_sync_of_a_pinned_rolling_sync_is_counted() {
+    let case = Case {
+        promise: Promise::Convergence,
+        features: "by-destination rolling-sync rollout",
+        common: "50 sync edge-1/web =1",
+    };
+    case.needs("0 rollout create", RollingSyncMissesPin);
+    case.keeps("");
+}
+
+#[test]
+fn rolling_sync_may_replace_a_rollback_only_after_a_commit() {
+    let case = Case {
+        promise: Promise::Truth,
+        features: "by-destination rolling-sync",
+        common: "48 edge-1/web runs 2; 50 rollback edge-1/web =1",
+    };
+    case.needs("45 commit good by poll; 51 edge-1/web automated 2", RollingSyncReplacesRequest);
+    case.breaks("5 commit good by poll; 51 edge-1/web automated 2", FalseSuccess);
+    case.breaks("45 commit good by poll; 47 edge-1/web automated 2", FalseSuccess);
+}
+
+#[test]
+fn status_may_miss_only_a_change_without_a_controller() {
+    let case = Case {
+        promise: Promise::Truth,
+        features: "automated",
+        common: "15 edge-1/web fails 1; 90 edge-1/web listed Synced 1",
+    };
+    case.needs("10 kill-controller edge-1 for 10s", ChangedWithoutController);
+    case.breaks("10 kill-controller edge-1 for 1s", FalseStatus);
+    case.breaks("10 kill-controller edge-1 for 10s; 300 edge-1/web listed Synced 1", FalseStatus);
+    case.breaks("10 kill-agent edge-1 for 10s", FalseStatus);
 }
 
 #[test]
@@ -398,6 +468,8 @@ fn cluster_that_is_behind_must_have_reason() {
     case.keeps("15 edge-2/web listed Synced 1");
     case.breaks("5 pause; 50 edge-2/web listed Synced 1 something", NoReason);
     case.keeps("5 pause; 50 edge-2/web listed Synced 1 Paused by ada");
+    case.breaks("5 pause edge-1; 50 edge-2/web listed Synced 1", NoReason);
+    case.needs("5 pause edge-1; 20 resume; 50 edge-2/web listed Synced 1", CommitNotSeen);
     Case { common: "0 rollout create; 10 commit good by poll", ..case }
         .needs("50 edge-2/web listed Synced 1", CommitNotSeen);
     Case { features: "", common: "10 commit good by poll", ..case }.keeps("50 edge-2/web listed OutOfSync 2");

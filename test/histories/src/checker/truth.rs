@@ -8,10 +8,12 @@ use super::timeline::Timeline;
 use super::{Breach, Exception, Verdict};
 use crate::history::{Action, Row, Version, Workload, or_nothing};
 use crate::script::Feature;
-use crate::step::{Cluster, Operation, RolloutCommand, Step, Target};
+use crate::step::{App, Cluster, ClusterFault, FleetStep, Operation, RolloutCommand, Step, Target};
 
 /// Right after an edit, Argo CD alone shows the status of the old spec, too. It does not after this time.
 const EDIT_NOTICED: Duration = Duration::from_secs(5);
+/// Argo CD compares each Application at least this often, by default.
+const POLL_INTERVAL: Duration = Duration::from_mins(3);
 
 pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
     for action in timeline.successes() {
@@ -48,11 +50,19 @@ pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
 
 fn check_sync(timeline: &Timeline<'_>, action: &Action, target: Target, verdict: &mut Verdict) {
     let Some(commit) = action.commit else { return };
-    if !timeline.ran(target, action.began..=action.ended + WATCH_LAG, |it| it.version.commit == commit) {
-        let runs = or_nothing(timeline.workload(target, action.ended));
-        let detail = format!("ran {runs} when `{}` to v{commit} succeeded", action.step.kind());
-        verdict.report(Breach::FalseSuccess, target, action.ended, detail);
+    if timeline.ran(target, action.began..=action.ended + WATCH_LAG, |it| it.version.commit == commit) {
+        return;
     }
+    let head_at = |time| timeline.intent(time).head.number;
+    let is_rolling = timeline.has(Feature::RollingSync)
+        && head_at(action.began.saturating_sub(REACTION)) < head_at(action.began);
+    let last_sync = timeline.last_sync(target, action.ended);
+    if is_rolling && last_sync.is_some_and(|(at, sync)| sync.is_automated && at >= action.began) {
+        return verdict.excuse(Exception::RollingSyncReplacesRequest);
+    }
+    let runs = or_nothing(timeline.workload(target, action.ended));
+    let detail = format!("ran {runs} when `{}` to v{commit} succeeded", action.step.kind());
+    verdict.report(Breach::FalseSuccess, target, action.ended, detail);
 }
 
 /// What the control plane says about a workload.
@@ -132,9 +142,22 @@ fn check_statement(
     let Some(falsehood) = falsehood_since(timeline.outages(target.cluster).settled_before(at)) else {
         return verdict.excuse(Exception::LastKnownStatus);
     };
+    if unwatched_since(timeline, target, at).is_some_and(|since| falsehood_since(since).is_none()) {
+        return verdict.excuse(Exception::ChangedWithoutController);
+    }
     let runs = or_nothing(timeline.workload(target, at));
     let detail = format!("ran {runs} when `{}` called it {falsehood}", statement.source);
     verdict.report(statement.breach, target, at, detail);
+}
+
+/// Returns when the application controller was killed, if the workload has last changed while that was down, and no poll
+/// has been due since.
+fn unwatched_since(timeline: &Timeline<'_>, target: Target, at: Duration) -> Option<Duration> {
+    let (changed, _) = timeline.states(target).rfind(|(since, _)| *since <= at)?;
+    let is_kill = |step| matches!(step, Step::Fleet(FleetStep::Fault(ClusterFault::KillController, cluster, _)) if cluster == target.cluster);
+    let mut kills = timeline.successes().filter(|action| is_kill(action.step));
+    let kill = kills.find(|kill| (kill.began..=kill.ended + WATCH_LAG).contains(&changed))?;
+    (at <= kill.ended + POLL_INTERVAL + REACTION).then_some(kill.began)
 }
 
 fn check_termination(timeline: &Timeline<'_>, action: &Action, target: Target, verdict: &mut Verdict) {
@@ -156,6 +179,10 @@ fn check_termination(timeline: &Timeline<'_>, action: &Action, target: Target, v
 fn check_pass(timeline: &Timeline<'_>, action: &Action, target: Target, verdict: &mut Verdict) {
     let Some(commit) = action.commit else { return };
     let deadline = timeline.outages(target.cluster).deadline(action.ended);
+    let is_older = commit < timeline.intent(action.began).version(target.app).commit;
+    if is_older && timeline.may_be_pinned(target, action.began) {
+        verdict.excuse(Exception::PassDeploysPin);
+    }
     // The command only requests a sync, and that fails visibly if the cluster is down.
     if deadline == action.ended + REACTION {
         check_effect(timeline, action, target, deadline, |it| it.version.commit >= commit, verdict);
@@ -174,8 +201,12 @@ fn check_rollout_rollback(timeline: &Timeline<'_>, action: &Action, verdict: &mu
     for target in moved_by_rollout(timeline, action.began) {
         let Some(before) = timeline.version(target, action.began) else { continue };
         let commit = timeline.kept_commit(action, target.cluster);
-        // On a canary, a commit or edit that was waiting can begin the next change at once. It has not if the canary goes back later.
         let intent = timeline.intent(action.began);
+        if target.app == App::Site && intent.commit(commit).is_some_and(|kept| kept.frontend == App::Web) {
+            verdict.excuse(Exception::RenameNotRolledBack);
+            continue;
+        }
+        // On a canary, a commit or edit that was waiting can begin the next change at once. It has not if the canary goes back later.
         let is_only_change = intent.version(intent.head.frontend) == Version { commit: commit + 1, edit: 0 };
         let next = timeline.deployments().into_iter().find(|it| it.target == target && it.at > action.began);
         let goes_back = next.is_some_and(|it| {

@@ -41,7 +41,7 @@ pub(crate) struct Options {
     /// Features that no scenario gets, such as rollout,dependency
     #[arg(long, value_name = "FEATURES", value_delimiter = ',', value_parser = named::<Feature>)]
     without: Vec<Feature>,
-    /// Run these scripts instead of random ones, each on a fleet of its own
+    /// Run these scripts instead of random ones; each that has a fault or a pause gets a fleet of its own
     #[arg(long, value_name = "FILE", num_args = 1.., conflicts_with_all = ["seed", "minutes", "scenarios", "without"])]
     replay: Vec<PathBuf>,
     /// Run nothing, but judge these recorded histories (*.json) again
@@ -118,9 +118,18 @@ impl Run {
         if replays.is_empty() {
             return self.random_rounds(options).await;
         }
-        for (number, scenario) in (1..).zip(replays) {
-            println!("replay {number}: {}", scenario.origin);
-            self.round(&format!("replay-{number}"), &[scenario]).await;
+        let mut rounds: Vec<Vec<Scenario>> = Vec::new();
+        for scenario in replays {
+            match rounds.iter_mut().find(|round| round[0].script.can_share_fleet_with(&scenario.script)) {
+                Some(round) => round.push(scenario),
+                None => rounds.push(vec![scenario]),
+            }
+        }
+        for (number, scenarios) in (1..).zip(rounds) {
+            for (team, scenario) in (1..).zip(&scenarios) {
+                println!("replay {number}, team{team}: {}", scenario.origin);
+            }
+            self.round(&format!("replay-{number}"), &scenarios).await;
         }
     }
 

@@ -58,7 +58,10 @@ impl Team<'_> {
         {
             self.take(Step::Rollout(RolloutCommand::Approve)).await?;
         }
-        if !self.syncs_by_hand() {
+        // The status of such a rollout asks for that.
+        let may_miss_pins =
+            self.intent.features.has(Feature::RollingSync) && self.intent.rollout == RolloutState::Exists;
+        if !self.syncs_by_hand() && !may_miss_pins {
             return Ok(());
         }
         for &target in lagging {

@@ -36,7 +36,10 @@ impl Team<'_> {
             Operation::Terminate => argocd(format!("app terminate-op {name}")).await?.into(),
             Operation::Rollback => self.roll_back(target, &name).await?,
             Operation::Pass => {
-                Taken { outcome: self.fleet.tiphys(&format!("fleet pass {name}")).await?.outcome, commit }
+                let exit = self.fleet.tiphys(&format!("fleet pass {name}")).await?;
+                // Under a rollout, the command names the commit that it deploys.
+                let pin = exit.stderr.split([' ', ',']).find_map(|word| self.recorder.commit_of(word));
+                Taken { outcome: exit.outcome, commit: pin.or(commit) }
             }
             Operation::RestoreImage => self.restore_image(target).await?,
             Operation::Crash => self.patch_deployment(target, crashed(json!("true"))).await?.into(),

@@ -130,6 +130,14 @@ pub(super) fn needs_approval(report: &Report) -> bool {
 
 /// Returns the `propose` that the status offers. A change in progress is replaced only if there is something newer.
 fn proposal(report: &Report) -> Option<Invocation> {
+    // The status does not offer to try a rejected commit again, which people do if they know that it is good.
+    if matches!(report.state, Stage::Rejected | Stage::RolledBack) {
+        return Some(Invocation::new(
+            "propose",
+            format!("--change={}", report.change.as_ref()?.number),
+            None,
+        ));
+    }
     if report.state == Stage::Progressing && report.newer.is_none() {
         return None;
     }

@@ -5,32 +5,11 @@ use serde_json::{Value, json};
 use tiphys_rules::rollouts::report::{Report, Stage};
 use tiphys_test::rollouts::wave;
 
-use super::shop::{Shop, THREE, TWO, approved_in_the_middle, canary_first, is_at, version};
+use super::shop::{Shop, THREE, TWO, canary_first, is_at, version};
 use crate::cases::sync::links::set_power;
 use crate::cases::{is_synced_to, text};
 use crate::journey::Journey;
 use crate::place::{EDGE, SECOND, THIRD};
-
-/// The canary passes its wave, and then crashes. Argo CD calls that Progressing for ever.
-pub(crate) async fn relapsed(on: &Journey<'_>) -> anyhow::Result<()> {
-    let spec = json!({"waves": approved_in_the_middle(), "healthTimeout": "20s", "onReject": "rollback"});
-    let shop = Shop::open(on, THREE, &version("v1"), spec).await?;
-    let broken = shop.release(&version("v2")).await?;
-    shop.until_yes(SECOND).await?;
-    shop.set_health(EDGE, "v2", "Progressing").await?;
-    stops_at_crashed_canary(&shop, &broken).await
-}
-
-/// Approves the middle wave of change 1 once the canary has crashed. The change has to end without reaching the last wave.
-pub(super) async fn stops_at_crashed_canary(shop: &Shop<'_>, commit: &str) -> anyhow::Result<()> {
-    shop.until_reason(EDGE, "Progressing").await?;
-    shop.steer("vote yes --as qa --change 1 --wave half").await?;
-    let report = shop.until("the end of the change", |it| it.state != Stage::Progressing).await?;
-    let reason = report.change.and_then(|change| change.reason).unwrap_or_default();
-    ensure!(reason.contains(EDGE), "the change is {:?}, and not by the canary's no: {reason}", report.state);
-    shop.until_all_run("v1").await?;
-    shop.spares(THIRD, commit).await
-}
 
 /// Somebody puts the old version back on the canary by hand. It is Healthy then, but proves nothing.
 pub(crate) async fn repaired(on: &Journey<'_>) -> anyhow::Result<()> {

@@ -9,11 +9,10 @@ use tiphys_rules::rollouts::report::Stage;
 use tiphys_test::TOOLS_IMAGE;
 use tokio::time::{Instant, sleep};
 
-use super::gates::stops_at_crashed_canary;
 use super::shop::{Shop, THREE, TWO, approved_in_the_middle, canary_first};
 use crate::cases::config_map;
 use crate::journey::Journey;
-use crate::place::{self, EDGE, SECOND};
+use crate::place::{self, EDGE, SECOND, THIRD};
 
 const DEPLOYMENT: &str = "shop";
 /// The script of a good version. It crashes only if the ConfigMap `fault` exists when it starts.
@@ -86,6 +85,17 @@ pub(crate) async fn collapsed(on: &Journey<'_>) -> anyhow::Result<()> {
     let pods = place::workloads(&shop.place.cluster, "Pod", on.name);
     pods.delete_collection(&DeleteParams::default(), &ListParams::default()).await?;
     stops_at_crashed_canary(&shop, &broken).await
+}
+
+/// Approves the middle wave of change 1 once the canary has crashed. The change has to end without reaching the last wave.
+async fn stops_at_crashed_canary(shop: &Shop<'_>, commit: &str) -> anyhow::Result<()> {
+    shop.until_reason(EDGE, "Progressing").await?;
+    shop.steer("vote yes --as qa --change 1 --wave half").await?;
+    let report = shop.until("the end of the change", |it| it.state != Stage::Progressing).await?;
+    let reason = report.change.and_then(|change| change.reason).unwrap_or_default();
+    ensure!(reason.contains(EDGE), "the change is {:?}, and not by the canary's no: {reason}", report.state);
+    shop.until_all_run("v1").await?;
+    shop.spares(THIRD, commit).await
 }
 
 /// Prints the time from a commit until its acceptance, with a soak of a minute: for a canary at rest, and for one that is scaled.

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use super::shop::{Shop, TWO, canary_first, is_at, is_in, version};
 use crate::cases::charts::Charts;
 use crate::cases::{config_map, rounds, text};
-use crate::journey::Journey;
-use crate::place::{EDGE, SECOND};
+use crate::journey::{Journey, wait};
+use crate::place::{EDGE, SECOND, workloads};
 
 /// The exit code of `tiphys rollout wait` for a rejected change.
 const REJECTED: i32 = 3;
@@ -207,5 +207,40 @@ pub(crate) async fn overruled(on: &Journey<'_>) -> anyhow::Result<()> {
     on.until(&production, "the condition about the rollout", says_held).await?;
     let listed = shop.tiphys.run(&format!("apps {production}")).await?.to_lowercase();
     ensure!(listed.contains("held") || listed.contains("rollout"), "{listed}");
+    Ok(())
+}
+
+/// A directory and its Applications are renamed, and the resources keep their names. Production does not delete them.
+pub(crate) async fn refiled(on: &Journey<'_>) -> anyhow::Result<()> {
+    let shop = Shop::new(on, TWO)?;
+    let application = |cluster| {
+        let mut application = shop.application(cluster);
+        application["metadata"]["finalizers"] = json!(["resources-finalizer.argocd.argoproj.io"]);
+        application["spec"]["syncPolicy"]["automated"]["selfHeal"] = json!(true);
+        application
+    };
+    let uid_in_production = async || {
+        let config_maps = workloads(shop.place.cluster_named(SECOND)?, "ConfigMap", on.name);
+        config_maps.get("one").await?.metadata.uid.context("the ConfigMap has no UID")
+    };
+    on.git.commit(&version("v1")).await?;
+    for cluster in TWO {
+        on.create(application(cluster)).await?;
+    }
+    shop.hold(json!({"waves": canary_first(&json!({}))})).await?;
+    let before = uid_in_production().await?;
+
+    on.git.commit_to("moved", &version("v2")).await?;
+    for cluster in TWO {
+        let mut renamed = application(cluster);
+        renamed["metadata"]["name"] = json!(format!("{}-new", shop.name(cluster)));
+        renamed["spec"]["source"]["path"] = json!("moved");
+        on.create(renamed).await?;
+        on.delete("Application", &shop.name(cluster)).await?;
+    }
+    shop.until_all_run("v2").await?;
+    let old = async || Ok(json!(shop.place.api("Application").get_opt(&shop.name(SECOND)).await?));
+    wait("the end of the old Application", old, Value::is_null).await?;
+    ensure!(uid_in_production().await? == before, "production has lost its ConfigMap");
     Ok(())
 }

@@ -76,6 +76,55 @@ async fn deploy(place: &Place, name: &str, commit: &str, is_good: bool) -> anyho
     Ok(faults.into_iter().flatten().map(|fault| format!("{}: {fault}", place.name)).collect())
 }
 
+/// A pipeline runs `argocd app set` and, up to 0.2 s later, `argocd app wait`, for a cluster that is 150 ms away. Prints how many
+/// waits pass on the status of the old spec, and how many hang. Argo CD's own race (argo-cd#10274) remains, so a few may.
+pub(crate) async fn hasty(on: &Journey<'_>) -> anyhow::Result<()> {
+    const PATHS: [&str; 2] = ["even", "odd"];
+    const COMPARED_PATH: &str = "/status/sync/comparedTo/source/path";
+    let edits = rounds().unwrap_or(20);
+    let mut commit = String::new();
+    for path in PATHS {
+        commit = on.git.commit_to(path, &[config_map("one", path)]).await?;
+    }
+    let mut application = on.application(on.name, automated());
+    application["spec"]["source"]["path"] = json!(PATHS[0]);
+    let set_round_trip =
+        async |time| on.all(async |place| Ok(place.link().map(|(link, _)| link.set_round_trip(time)))).await;
+    let pipeline = async |place: &Place| {
+        let mut early = 0;
+        let mut hung = 0;
+        for round in 1..=edits {
+            let path = PATHS[round as usize % 2];
+            place.run(&format!("app set {EDGE}/{} --path {path}", on.name)).await?;
+            sleep(Duration::from_millis(100) * (round % 3)).await;
+            let shown = place.run(&format!("app wait {EDGE}/{} --timeout 30 -o json", on.name)).await;
+            match shown {
+                Ok(shown) => early += u32::from(text(&serde_json::from_str(&shown)?, COMPARED_PATH) != path),
+                Err(error) if format!("{error:#}").contains("timed out") => hung += 1,
+                Err(error) => return Err(error),
+            }
+            on.until(on.name, "the edit", |it| text(it, COMPARED_PATH) == path && is_synced_to(&commit)(it))
+                .await?;
+        }
+        println!(
+            "  {}: of {edits} waits, {hung} have hung, and {early} have passed on the old spec",
+            place.name
+        );
+        ensure!(10 * hung.max(early) <= edits, "more than a tenth of the waits have gone wrong");
+        Ok(())
+    };
+
+    // The principal measures the distance anew for each session.
+    set_power(on, false).await?;
+    set_round_trip(Duration::from_millis(150)).await?;
+    set_power(on, true).await?;
+    on.create(application).await?;
+    on.until(on.name, "the first sync", is_synced_to(&commit)).await?;
+    let outcome = on.each(pipeline).await;
+    set_round_trip(Duration::ZERO).await?;
+    outcome
+}
+
 const CANARY_RINGS: [&str; 2] = ["ring-canary", "ring-prod"];
 
 /// The way in which the canary of a progressive sync is disconnected or stalled.
