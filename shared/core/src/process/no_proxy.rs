@@ -72,6 +72,15 @@ pub fn without_brackets(host: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
+/// Returns the URL of a proxy with the delimiters in its user and password escaped. A parser would otherwise take a part of the
+/// password for the host, which errors name.
+pub fn with_escaped_credentials(url: &str) -> String {
+    let Some((start, host)) = url.rsplit_once('@') else { return url.to_owned() };
+    let (scheme, credentials) = start.split_once("://").unwrap_or(("http", start));
+    let escaped = credentials.replace('@', "%40").replace('/', "%2F").replace('?', "%3F").replace('#', "%23");
+    format!("{scheme}://{escaped}@{host}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -9,7 +9,7 @@ use http::Uri;
 use kube::Config;
 use kube::config::{AuthInfo, Cluster, Kubeconfig, KubeconfigError};
 use secrecy::ExposeSecret as _;
-use tiphys_core::process::no_proxy::{bypasses_proxy, first_set};
+use tiphys_core::process::no_proxy::{bypasses_proxy, first_set, with_escaped_credentials};
 use tiphys_core::security::tls;
 
 use super::Error;
@@ -106,7 +106,7 @@ pub(super) fn configuration(
     config.accept_invalid_certs = is_insecure;
     config.disable_compression = cluster.disable_compression.unwrap_or(false);
     config.tls_server_name = filled(&cluster.tls_server_name).map(str::to_owned);
-    let proxy = proxy.map(|proxy| proxy.parse::<Uri>()).transpose();
+    let proxy = proxy.map(|proxy| with_escaped_credentials(&proxy).parse::<Uri>()).transpose();
     config.proxy_url = proxy.map_err(|error| wrap(KubeconfigError::ParseProxyUrl(error)))?;
     config.auth_info = user;
     Ok(config)

@@ -82,7 +82,7 @@ impl Proxy {
         if has_scheme && !is_http {
             return Err(BadProxy::Scheme);
         }
-        let matcher = Matcher::builder().https(url.to_owned()).build();
+        let matcher = Matcher::builder().https(no_proxy::with_escaped_credentials(url)).build();
         let proxy = matcher.intercept(target).ok_or(BadProxy::InvalidUrl)?;
         let host = proxy.uri().host().filter(|host| !host.is_empty()).ok_or(BadProxy::InvalidUrl)?;
         let port = proxy.uri().port_u16().unwrap_or(80);
@@ -168,6 +168,17 @@ mod tests {
             "{shown}"
         );
         assert!(shown.contains("has_credentials: true"), "{shown}");
+    }
+
+    #[test]
+    fn delimiters_in_a_password_need_no_escapes() {
+        let proxy = |password: &str| {
+            find(&[("HTTPS_PROXY", &format!("http://me:{password}@p:3128"))], "a.example").unwrap().unwrap()
+        };
+        for (plain, escaped) in [("s@cret", "s%40cret"), ("s@cr/e?t#", "s%40cr%2Fe%3Ft%23")] {
+            assert_eq!(proxy(plain), proxy(escaped));
+            assert_eq!(proxy(plain).to_string(), "p:3128");
+        }
     }
 
     #[test]
