@@ -3,11 +3,14 @@
 export const at = (id) => document.getElementById(id);
 
 const isPresent = (it) => it != null && it !== false && it !== "";
-const nodes = (children) => children.flat(Infinity).filter(isPresent);
+/** These characters override the direction of the text after them, which may be the page's own. */
+const BIDI_CONTROLS = /[\u202a-\u202e\u2066-\u2069]/g;
+const asText = (it) => (typeof it === "string" ? it.replace(BIDI_CONTROLS, "\ufffd") : it);
+const nodes = (children) => children.flat(Infinity).filter(isPresent).map(asText);
 
 /** Sets attributes and children. Those that are null, false or empty are left out. */
 export function build(element, attributes, children) {
-  for (const [name, value] of Object.entries(attributes)) if (isPresent(value)) element.setAttribute(name, value);
+  for (const [name, value] of Object.entries(attributes)) if (isPresent(value)) element.setAttribute(name, asText(value));
   element.append(...nodes(children));
   return element;
 }
