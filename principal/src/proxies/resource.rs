@@ -38,7 +38,7 @@ use tonic::service::RoutesBuilder;
 
 use self::argocd_agent::MAX_MESSAGE;
 pub use self::caller::Operator;
-use crate::fleet::sessions::authenticator::Authenticator;
+use crate::fleet::admission::authenticator::Authenticator;
 use crate::fleet::sessions::{Agent, Agents};
 use crate::servers::{Port, Principal, Server};
 

@@ -2,6 +2,7 @@
 
 pub mod auth_rule;
 pub mod blocklist;
+pub mod certificate_proof;
 pub mod join_token;
 pub mod passwords;
 pub mod pem;

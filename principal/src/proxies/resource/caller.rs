@@ -124,6 +124,10 @@ impl UnverifiedRequest<'_> {
         operators: &'a [Operator],
         now: Timestamp,
     ) -> Result<Authenticated<'a>, Refusal> {
+        // A connection can outlast the certificate of its handshake.
+        if let Some(expired) = self.certificate.filter(|certificate| certificate.not_after < now) {
+            return Err(unauthenticated(format!("the client certificate expired at {}", expired.not_after)));
+        }
         if let Some(token) = self.authorization.and_then(bearer::token) {
             let token =
                 std::str::from_utf8(token).map_err(|_| unauthenticated("the bearer token is not text"))?;

@@ -171,6 +171,16 @@ impl AuthRule {
         let agent = found.ok_or_else(|| Error::HeaderNoMatch(name.to_string()))?;
         Ok(AgentName::new(agent)?)
     }
+
+    /// Returns the agent that a certificate belongs to: by this rule if it is mTLS, and otherwise by the
+    /// common name. Fails for a certificate that was not issued for an agent.
+    pub fn agent_of(&self, certificate: &Certificate) -> Result<AgentName, Error> {
+        if matches!(self, Self::Mtls { .. }) {
+            return self.name_in_certificate(Some(certificate));
+        }
+        certificate.check_purpose(Purpose::Agent)?;
+        Ok(AgentName::new(certificate.common_name.as_deref().unwrap_or_default())?)
+    }
 }
 
 /// Compiles the regular expression of a rule, which must have a group for the agent's name.

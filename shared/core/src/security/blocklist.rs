@@ -1,4 +1,4 @@
-//! Revoked client certificates, and the open connections that use one.
+//! Revoked client certificates and CAs, the open connections that use one, and the names of removed agents.
 //!
 //! A certificate is checked and its connection registered under the same lock. So each connection is either refused or,
 //! if its certificate is revoked later, ended.
@@ -13,24 +13,38 @@ use tiphys_model::AgentName;
 use tokio_util::sync::CancellationToken;
 
 use super::auth_rule::AuthRule;
-use super::pki::{Certificate, Purpose};
+use super::pki::{Certificate, ClientChain, Purpose};
 
-/// The certificates that one entry of the blocklist revokes: a single one by its fingerprint, or all that were issued to an
-/// agent up to a time, with their renewals.
+/// The start of the key of a [`Revoked::CaKey`].
+const CA_KEY: &str = "ca-key.";
+/// The end of the key of a [`Revoked::Name`].
+const REMOVED: &str = ".removed";
+
+/// One entry of the blocklist.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Revoked {
     /// Only the certificate with this fingerprint, which has the format of [`parse_fingerprint`], is revoked.
     Certificate(String),
     /// All certificates of this agent that were issued up to this time, and all renewals of those, even later ones.
     Agent(AgentName, Timestamp),
+    /// All certificates below the CA whose public key has this fingerprint. A CA can have several certificates for one key.
+    CaKey(String),
+    /// No agent may have this name, whatever its credentials are. Admission enforces that, and not TLS.
+    Name(AgentName),
 }
 
 impl Revoked {
-    /// Parses the key of an entry in the blocklist's ConfigMap: a fingerprint, or `AGENT.TIME`. The time has dots instead
-    /// of colons, which such keys cannot contain.
+    /// Parses the key of an entry in the blocklist's ConfigMap: a fingerprint, `ca-key.FINGERPRINT`, `AGENT.removed` or
+    /// `AGENT.TIME`. The time has dots instead of colons, which such keys cannot contain.
     pub fn parse(key: &str) -> Option<Self> {
         if let Some(fingerprint) = parse_fingerprint(key) {
             return Some(Self::Certificate(fingerprint));
+        }
+        if let Some(fingerprint) = key.strip_prefix(CA_KEY).and_then(parse_fingerprint) {
+            return Some(Self::CaKey(fingerprint));
+        }
+        if let Some(agent) = key.trim().strip_suffix(REMOVED) {
+            return AgentName::new(agent).ok().map(Self::Name);
         }
         let (agent, time) = key.trim().split_once('.')?;
         let agent = AgentName::new(agent).ok()?;
@@ -47,6 +61,9 @@ impl Revoked {
     /// that were renewed from the same first one, and all of that agent that descend from an earlier one.
     pub fn family_of(certificate: &Certificate) -> Vec<Self> {
         let mut entries = vec![Self::Certificate(certificate.fingerprint.clone())];
+        if certificate.is_ca {
+            entries.push(Self::CaKey(certificate.key_fingerprint.clone()));
+        }
         if certificate.has_purpose() {
             let Revocable { agents, since, .. } = certificate.into();
             entries.extend(agents.into_iter().map(|agent| Self::Agent(agent, since)));
@@ -54,10 +71,13 @@ impl Revoked {
         entries
     }
 
+    /// Returns true if this entry keeps the holder of a certificate out. Its CAs are not considered.
     pub fn includes(&self, certificate: &Revocable) -> bool {
         match self {
             Self::Certificate(fingerprint) => *fingerprint == certificate.fingerprint,
             Self::Agent(agent, until) => certificate.agents.contains(agent) && certificate.since <= *until,
+            Self::Name(agent) => certificate.agents.contains(agent),
+            Self::CaKey(_) => false,
         }
     }
 }
@@ -67,6 +87,8 @@ impl fmt::Display for Revoked {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Certificate(fingerprint) => f.write_str(fingerprint),
+            Self::CaKey(fingerprint) => write!(f, "{CA_KEY}{fingerprint}"),
+            Self::Name(agent) => write!(f, "{agent}{REMOVED}"),
             Self::Agent(agent, time) => write!(f, "{agent}.{}", time.to_string().replace(':', ".")),
         }
     }
@@ -112,8 +134,15 @@ impl From<&Certificate> for Revocable {
 /// The entries of a blocklist, each with the reason that was given for the revocation.
 pub type Entries = BTreeMap<Revoked, String>;
 
-/// Returns the reason of an entry that revokes this certificate, or `None` if it is not revoked.
-fn reason<'a>(entries: &'a Entries, certificate: &Revocable) -> Option<&'a String> {
+/// Returns the reason of an entry that revokes this certificate or a CA of its `chain`, or `None` if it is not revoked.
+fn reason<'a>(entries: &'a Entries, certificate: &Revocable, chain: &ClientChain) -> Option<&'a String> {
+    let of_ca = |ca: &Certificate| {
+        let by_key = entries.get(&Revoked::CaKey(ca.key_fingerprint.clone()));
+        by_key.or_else(|| entries.get(&Revoked::Certificate(ca.fingerprint.clone())))
+    };
+    if let Some(ca) = chain.revoked_issuer(|ca| of_ca(ca).is_some()) {
+        return of_ca(ca);
+    }
     let Revocable { fingerprint, agents, since } = certificate;
     if let Some(reason) = entries.get(&Revoked::Certificate(fingerprint.clone())) {
         return Some(reason);
@@ -152,13 +181,14 @@ struct BlocklistState {
 #[derive(Debug)]
 struct OpenConnection {
     certificate: Revocable,
+    chain: ClientChain,
     /// Cancelling this token tells the owner of the connection to end it.
     revoked: CancellationToken,
 }
 
 impl BlocklistState {
-    fn check(&self, certificate: &Revocable) -> Result<(), RevokedCertificate> {
-        let Some(reason) = reason(&self.blocked, certificate) else { return Ok(()) };
+    fn check(&self, certificate: &Revocable, chain: &ClientChain) -> Result<(), RevokedCertificate> {
+        let Some(reason) = reason(&self.blocked, certificate, chain) else { return Ok(()) };
         let reason = Some(reason.clone()).filter(|reason| !reason.is_empty());
         Err(RevokedCertificate { fingerprint: certificate.fingerprint.clone(), reason })
     }
@@ -179,9 +209,14 @@ impl Blocklist {
         Self { rule: Some(Arc::new(rule)), ..Self::default() }
     }
 
-    pub fn check(&self, certificate: &Certificate) -> Result<(), RevokedCertificate> {
-        let certificate = Revocable::new(certificate, self.rule.as_deref());
-        self.state.lock().check(&certificate)
+    /// Returns true if no agent may have this name.
+    pub fn is_removed(&self, agent: &AgentName) -> bool {
+        self.state.lock().blocked.contains_key(&Revoked::Name(agent.clone()))
+    }
+
+    pub fn check(&self, chain: &ClientChain) -> Result<(), RevokedCertificate> {
+        let certificate = Revocable::new(&chain.leaf, self.rule.as_deref());
+        self.state.lock().check(&certificate, chain)
     }
 
     /// Returns the latest time up to which all certificates of an agent are revoked, or `None` if it has no such entry.
@@ -198,17 +233,14 @@ impl Blocklist {
     ///
     /// # Errors
     /// Fails with [`RevokedCertificate`] if the certificate is revoked already.
-    pub fn register_connection(
-        &self,
-        certificate: &Certificate,
-    ) -> Result<ConnectionGuard, RevokedCertificate> {
-        let certificate = Revocable::new(certificate, self.rule.as_deref());
+    pub fn register_connection(&self, chain: ClientChain) -> Result<ConnectionGuard, RevokedCertificate> {
+        let certificate = Revocable::new(&chain.leaf, self.rule.as_deref());
         let mut state = self.state.lock();
-        state.check(&certificate)?;
+        state.check(&certificate, &chain)?;
         state.last_id += 1;
         let id = state.last_id;
         let revoked = CancellationToken::new();
-        state.connections.insert(id, OpenConnection { certificate, revoked: revoked.clone() });
+        state.connections.insert(id, OpenConnection { certificate, chain, revoked: revoked.clone() });
         Ok(ConnectionGuard { state: Arc::clone(&self.state), id, revoked })
     }
 
@@ -217,8 +249,8 @@ impl Blocklist {
     pub fn replace(&self, blocked: Entries) -> usize {
         let mut state = self.state.lock();
         let mut ended = Vec::new();
-        for OpenConnection { certificate, revoked } in state.connections.values() {
-            if reason(&blocked, certificate).is_some() && !revoked.is_cancelled() {
+        for OpenConnection { certificate, chain, revoked } in state.connections.values() {
+            if reason(&blocked, certificate, chain).is_some() && !revoked.is_cancelled() {
                 ended.push(revoked.clone());
             }
         }
@@ -281,6 +313,10 @@ mod tests {
         ca.issue_client("edge-1", uris, now, 10 * DAY).unwrap().leaf().unwrap().unwrap()
     }
 
+    fn alone(certificate: &Certificate) -> ClientChain {
+        Arc::new(certificate.clone()).into()
+    }
+
     fn entries(revoked: &[Revoked]) -> Entries {
         revoked.iter().map(|it| (it.clone(), "stolen".to_owned())).collect()
     }
@@ -289,7 +325,7 @@ mod tests {
     fn revocation_ends_connections_until_removed() {
         let blocklist = Blocklist::default();
         let (own, other) = (issued(0, &[]), issued(0, &[]));
-        let register = |certificate: &Certificate| blocklist.register_connection(certificate);
+        let register = |certificate: &Certificate| blocklist.register_connection(alone(certificate));
         let (one, two, other) = (register(&own).unwrap(), register(&own).unwrap(), register(&other).unwrap());
         let blocked = entries(&Revoked::family_of(&own));
         assert_eq!(blocklist.replace(blocked.clone()), 2);
@@ -314,13 +350,13 @@ mod tests {
         let joined_again = issued(7, &[Purpose::Agent.since(start() + 7 * DAY).to_string()]);
         let of_argo_cd = issued(0, &[Purpose::Cluster.since(start()).to_string()]);
         let blocklist = Blocklist::default();
-        let open = blocklist.register_connection(&copy).unwrap();
+        let open = blocklist.register_connection(alone(&copy)).unwrap();
         assert_eq!(blocklist.replace(entries(&Revoked::family_of(&renewed))), 1);
         assert!(open.revoked().is_cancelled());
         for (certificate, is_refused) in
             [(first, true), (renewed, true), (copy, true), (joined_again, false), (of_argo_cd, false)]
         {
-            assert_eq!(blocklist.check(&certificate).is_err(), is_refused, "{certificate:?}");
+            assert_eq!(blocklist.check(&alone(&certificate)).is_err(), is_refused, "{certificate:?}");
         }
     }
 
@@ -334,9 +370,9 @@ mod tests {
         ] {
             let blocklist = Blocklist::new(AuthRule::parse(rule).unwrap());
             let issued = ca.issue_client(common_name, uris, start(), DAY).unwrap().leaf().unwrap().unwrap();
-            let open = blocklist.register_connection(&issued).unwrap();
+            let open = blocklist.register_connection(alone(&issued)).unwrap();
             assert_eq!(blocklist.replace(entries(std::slice::from_ref(&revoked))), 1, "{rule}");
-            assert!(open.revoked().is_cancelled() && blocklist.check(&issued).is_err(), "{rule}");
+            assert!(open.revoked().is_cancelled() && blocklist.check(&alone(&issued)).is_err(), "{rule}");
         }
     }
 
@@ -348,10 +384,45 @@ mod tests {
     }
 
     #[test]
+    fn revoked_ca_loses_its_certificates_but_not_its_namesakes() {
+        let root = Ca::generate("root", start(), 100 * DAY).unwrap();
+        let [old, new] = [(); 2].map(|()| root.issue_intermediate("signer", start(), 50 * DAY).unwrap());
+        let certificates = |cas: &[&Ca]| cas.iter().map(|ca| ca.certificate().clone()).collect::<Vec<_>>();
+        for entry in Revoked::family_of(old.certificate()) {
+            for (case, signer, presented, trusted, is_refused) in [
+                ("presented", &old, &[&old][..], &[&root, &new][..], true),
+                ("left out, because it is in the bundle", &old, &[], &[&root, &old, &new], true),
+                ("its successor", &new, &[&new], &[&root, &old], false),
+                ("the root", &root, &[&old], &[&root], false),
+            ] {
+                let leaf = signer
+                    .issue_client::<&str>("edge-1", &[], start(), DAY)
+                    .unwrap()
+                    .leaf()
+                    .unwrap()
+                    .unwrap();
+                let chain = ClientChain {
+                    leaf: Arc::new(leaf),
+                    intermediates: certificates(presented),
+                    trusted: certificates(trusted).into(),
+                    at: start(),
+                };
+                let blocklist = Blocklist::default();
+                let open = blocklist.register_connection(chain.clone()).unwrap();
+                blocklist.replace(entries(std::slice::from_ref(&entry)));
+                assert_eq!(open.revoked().is_cancelled(), is_refused, "{case}: {entry}");
+                assert_eq!(blocklist.check(&chain).is_err(), is_refused, "{case}: {entry}");
+            }
+        }
+    }
+
+    #[test]
     fn entry_key_survives_round_trip() {
         let agent = AgentName::new("edge-1").unwrap();
         for (revoked, key) in [
             (Revoked::Certificate("AB".repeat(32)), "AB".repeat(32)),
+            (Revoked::CaKey("AB".repeat(32)), format!("ca-key.{}", "AB".repeat(32))),
+            (Revoked::Name(agent.clone()), "edge-1.removed".to_owned()),
             (Revoked::Agent(agent.clone(), start()), "edge-1.2026-11-21T12.00.00.123Z".to_owned()),
             (
                 Revoked::Agent(agent, "2026-11-21T12:00:00Z".parse().unwrap()),

@@ -2,6 +2,7 @@
 
 mod certificate;
 mod chain;
+mod client_chain;
 mod key;
 mod purpose;
 mod request;
@@ -18,6 +19,7 @@ use rcgen::{
 
 pub use self::certificate::{Certificate, PublicKey, fingerprint};
 pub use self::chain::{first_to_expire, roots, whole_chain, with_renewed_cas};
+pub use self::client_chain::ClientChain;
 pub use self::key::KeyAlgorithm;
 pub use self::purpose::{Purpose, PurposeMark, WrongPurpose};
 pub use self::request::CertificateRequest;

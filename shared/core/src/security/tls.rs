@@ -11,6 +11,7 @@ mod client_verifier;
 mod policy;
 mod process_clock;
 mod read_ahead;
+mod refused_clients;
 mod signatures;
 mod svid;
 mod without_ca;
@@ -34,6 +35,8 @@ pub use self::policy::{
 };
 use self::process_clock::ProcessClock;
 pub use self::read_ahead::ReadAhead;
+use self::refused_clients::RefusedClients;
+pub use self::refused_clients::{CertificateFault, RefusedClient};
 use self::svid::SvidVerifier;
 use self::without_ca::AcceptAnyServer;
 use super::blocklist::Blocklist;
@@ -216,6 +219,7 @@ pub struct ServerTls {
 struct ServerInner {
     policy: Policy,
     blocklist: Blocklist,
+    refused: RefusedClients,
     config: RwLock<ServerConfigs>,
 }
 
@@ -224,6 +228,8 @@ struct ServerConfigs {
     regular: Arc<ServerConfig>,
     /// The configuration for clients that have no certificate yet and come to request one.
     enrolment: Option<Arc<ServerConfig>>,
+    /// The CAs of clients.
+    trusted: Arc<[pki::Certificate]>,
     validity: Validity,
 }
 
@@ -238,14 +244,16 @@ impl ServerTls {
         policy: Policy,
         blocklist: Blocklist,
     ) -> Result<Self, Error> {
-        let config = RwLock::new(server_configs(material, &policy, &blocklist)?);
-        Ok(Self { inner: Arc::new(ServerInner { policy, blocklist, config }) })
+        let refused = RefusedClients::default();
+        let config = RwLock::new(server_configs(material, &policy, &blocklist, &refused)?);
+        Ok(Self { inner: Arc::new(ServerInner { policy, blocklist, refused, config }) })
     }
 
     /// Uses `material` from the next handshake on. Open connections are not affected, even if their CA is no longer trusted.
     /// On error the old configuration stays in use.
     pub fn replace(&self, material: &TlsCredentials) -> Result<(), Error> {
-        let config = server_configs(material, &self.inner.policy, &self.inner.blocklist)?;
+        let config =
+            server_configs(material, &self.inner.policy, &self.inner.blocklist, &self.inner.refused)?;
         *self.inner.config.write() = config;
         Ok(())
     }
@@ -269,6 +277,20 @@ impl ServerTls {
         hello.alpn().is_some_and(|mut offered| offered.any(|protocol| protocol == policy::JOIN_PROTOCOL))
     }
 
+    /// Parses the certificates that a client has presented, and adds the CAs that this server trusts.
+    pub fn client_chain(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> Result<pki::ClientChain, pki::Error> {
+        client_verifier::read_chain(leaf, intermediates, &self.inner.config.read().trusted)
+    }
+
+    /// Returns the clients whose certificates were refused as expired or revoked since the last call.
+    pub fn take_refused(&self) -> Vec<RefusedClient> {
+        self.inner.refused.take()
+    }
+
     pub fn blocklist(&self) -> &Blocklist {
         &self.inner.blocklist
     }
@@ -280,6 +302,7 @@ fn server_configs(
     material: &TlsCredentials,
     policy: &Policy,
     blocklist: &Blocklist,
+    refused: &RefusedClients,
 ) -> Result<ServerConfigs, Error> {
     let provider = policy.provider()?;
     let versions = policy.versions()?;
@@ -288,10 +311,13 @@ fn server_configs(
         .with_protocol_versions(&versions)?;
 
     let without_client_auth = builder.clone().with_no_client_auth();
+    let mut trusted = Arc::default();
     let builder = match policy.client_certificate {
         ClientCertificate::None => builder.with_no_client_auth(),
         ClientCertificate::Required | ClientCertificate::Requested => {
-            let verifier = client_verifier(&material.ca, policy.client_certificate, blocklist, provider)?;
+            let verifier =
+                client_verifier(&material.ca, policy.client_certificate, blocklist, refused, provider)?;
+            trusted = Arc::clone(&verifier.trusted);
             builder.with_client_cert_verifier(Arc::new(verifier))
         }
     };
@@ -302,7 +328,7 @@ fn server_configs(
         None
     };
     let regular = with_certificate(builder, chain, key, policy.alpn)?;
-    Ok(ServerConfigs { regular, enrolment, validity: material.validity() })
+    Ok(ServerConfigs { regular, enrolment, trusted, validity: material.validity() })
 }
 
 /// Builds the verifier that checks client certificates against the CA bundle `ca` and the blocklist.
@@ -310,6 +336,7 @@ fn client_verifier(
     ca: &[u8],
     wanted: ClientCertificate,
     blocklist: &Blocklist,
+    refused: &RefusedClients,
     provider: Arc<CryptoProvider>,
 ) -> Result<ClientVerifier, Error> {
     if ca.is_empty() {
@@ -322,7 +349,16 @@ fn client_verifier(
         builder = builder.allow_unauthenticated();
     }
     let ca_verifier = builder.build().map_err(|e| Error::Refused(e.to_string()))?;
-    Ok(ClientVerifier { ca_verifier, bundle, blocklist: blocklist.clone(), provider })
+    // A certificate that cannot be parsed is no trust anchor either.
+    let trusted = bundle.0.iter().filter_map(|der| pki::Certificate::from_der(der).ok()).collect();
+    Ok(ClientVerifier {
+        ca_verifier,
+        bundle,
+        trusted,
+        refused: refused.clone(),
+        blocklist: blocklist.clone(),
+        provider,
+    })
 }
 
 /// Completes a server's configuration with its certificate and protocols, and turns session resumption off.

@@ -91,7 +91,7 @@ impl Connection {
     pub(super) fn new(
         stream: Stream,
         address: Option<SocketAddr>,
-        client: Option<(pki::Certificate, ConnectionGuard)>,
+        client: Option<(Arc<pki::Certificate>, ConnectionGuard)>,
     ) -> Self {
         let (certificate, guard) = client.unzip();
         let connected_to = match &stream {
@@ -100,7 +100,7 @@ impl Connection {
         };
         Self {
             stream,
-            peer: Peer { address, connected_to, certificate: certificate.map(Arc::new) },
+            peer: Peer { address, connected_to, certificate },
             revocation: guard.map(RevocationWatch::new),
             is_enrolment: false,
             is_http1: false,

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
-use tiphys_core::security::pki;
 use tiphys_core::security::tls::{ReadAhead, ServerTls};
 use tiphys_model::AgentName;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
@@ -358,12 +357,13 @@ async fn handshake(
         accepted.map_err(|_| HandshakeError::Timeout(timeout))?.map_err(HandshakeError::classify)?;
 
     let (_socket, session) = stream.get_ref();
-    let client = match session.peer_certificates().and_then(|chain| chain.first()) {
-        Some(leaf) if !is_enrolment => {
-            let certificate = pki::Certificate::from_der(leaf)
+    let client = match session.peer_certificates().and_then(|chain| chain.split_first()) {
+        Some((leaf, intermediates)) if !is_enrolment => {
+            let chain = tls
+                .client_chain(leaf, intermediates)
                 .map_err(|error| HandshakeError::BadCertificate(error.to_string()))?;
-            let guard =
-                tls.blocklist().register_connection(&certificate).map_err(|_| HandshakeError::Revoked)?;
+            let certificate = Arc::clone(&chain.leaf);
+            let guard = tls.blocklist().register_connection(chain).map_err(|_| HandshakeError::Revoked)?;
             Some((certificate, guard))
         }
         _ => None,

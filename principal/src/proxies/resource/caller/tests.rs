@@ -164,3 +164,18 @@ proptest! {
         });
     }
 }
+
+#[test]
+fn certificate_that_has_expired_since_handshake_is_refused() {
+    let world = World::new();
+    let certificate = world.certificate("alice");
+    let request = UnverifiedRequest {
+        certificate: Some(&certificate),
+        authorization: None,
+        path: "/agents/edge-1/api",
+        query: None,
+    };
+    let admit = |now| request.admit(&world.issuer, &world.operators, now);
+    admit(certificate.not_after).unwrap();
+    assert!(format!("{:?}", admit(certificate.not_after + DAY).unwrap_err()).contains("expired"));
+}

@@ -36,6 +36,8 @@ pub struct Certificate {
     pub not_after: Timestamp,
     /// The SHA-256 of the DER form, in upper-case hex without separators.
     pub fingerprint: String,
+    /// The SHA-256 of the public key (`SubjectPublicKeyInfo`), in the same format.
+    pub key_fingerprint: String,
     /// True if this certificate may sign other certificates.
     pub is_ca: bool,
     pub public_key: PublicKey,
@@ -89,6 +91,7 @@ impl Certificate {
             not_before: timestamp(parsed.validity().not_before.timestamp())?,
             not_after: timestamp(parsed.validity().not_after.timestamp())?,
             fingerprint: fingerprint(der),
+            key_fingerprint: fingerprint(parsed.public_key().raw),
             is_ca: can_sign_certificates(&parsed),
             public_key: PublicKey::of(&parsed),
             der: der.into(),
@@ -171,10 +174,7 @@ impl Certificate {
     }
 
     pub fn has_same_key(&self, other: &Self) -> bool {
-        match (X509Certificate::from_der(&self.der), X509Certificate::from_der(&other.der)) {
-            (Ok((_, this)), Ok((_, other))) => this.public_key().raw == other.public_key().raw,
-            _ => false,
-        }
+        self.key_fingerprint == other.key_fingerprint
     }
 
     pub(super) fn has_key(&self, pair: &rcgen::KeyPair) -> bool {

@@ -8,9 +8,11 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DistinguishedName};
 
 use super::ca_bundle::CaBundle;
+use super::refused_clients::{CertificateFault, RefusedClients};
 use super::signatures::check_signatures;
+use crate::process::clock;
 use crate::security::blocklist::Blocklist;
-use crate::security::pki::{self, Certificate};
+use crate::security::pki::{self, Certificate, ClientChain};
 
 /// Refuses revoked certificates that the CA bundle would accept. The client receives the TLS alert
 /// `certificate_revoked`.
@@ -18,8 +20,28 @@ use crate::security::pki::{self, Certificate};
 pub(super) struct ClientVerifier {
     pub(super) ca_verifier: Arc<dyn ClientCertVerifier>,
     pub(super) bundle: CaBundle,
+    /// The certificates of `bundle`, parsed.
+    pub(super) trusted: Arc<[Certificate]>,
     pub(super) blocklist: Blocklist,
+    pub(super) refused: RefusedClients,
     pub(super) provider: Arc<CryptoProvider>,
+}
+
+/// Parses the certificates that a client has presented to a server with these `trusted` CAs.
+pub(super) fn read_chain(
+    leaf: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
+    trusted: &Arc<[Certificate]>,
+) -> Result<ClientChain, pki::Error> {
+    Ok(ClientChain {
+        leaf: Arc::new(Certificate::from_der(leaf)?),
+        intermediates: intermediates
+            .iter()
+            .map(|der| Certificate::from_der(der))
+            .collect::<Result<_, _>>()?,
+        trusted: Arc::clone(trusted),
+        at: clock::now(),
+    })
 }
 
 impl ClientCertVerifier for ClientVerifier {
@@ -42,16 +64,19 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
+        let chain = read_chain(end_entity, intermediates, &self.trusted)
+            .map_err(|_| CertificateError::BadEncoding)?;
         if let Err(refusal) = self.ca_verifier.verify_client_cert(end_entity, intermediates, now) {
+            if chain.has_only_expired() {
+                self.refused.note(Arc::clone(&chain.leaf), CertificateFault::Expired);
+            }
             self.bundle.check_member(end_entity, pki::Usage::Client, now, refusal)?;
         }
-        match Certificate::from_der(end_entity) {
-            Ok(certificate) if self.blocklist.check(&certificate).is_err() => {
-                Err(rustls::Error::InvalidCertificate(CertificateError::Revoked))
-            }
-            // A certificate that cannot be parsed passes here. The listener refuses it after the handshake.
-            _ => Ok(ClientCertVerified::assertion()),
+        if self.blocklist.check(&chain).is_err() {
+            self.refused.note(chain.leaf, CertificateFault::Revoked);
+            return Err(CertificateError::Revoked.into());
         }
+        Ok(ClientCertVerified::assertion())
     }
 
     check_signatures!();
