@@ -18,8 +18,8 @@
 //! | c12f8e6 | Agents know no schedules, so they are also told the pauses in force as plain ones. | `PauseMessage::pauses` in `delivery/pause/agent_pauses.rs` |
 //! | c12f8e6 | Principals write only the entry `uids` of the record of deletions, and drop its decisions and the names of clusters. | `ORIGINALS` in `sync/deletion/ledger/rules/record.rs`; `learn` in `sync/deletion/ledger/rules.rs` and `sync/deletion/ledger/cluster_names.rs` |
 //! | c12f8e6 | Copies of autonomous agents' Applications all show the agent's own cluster, and are corrected from their status. | `has_current_destination` in `sync/autonomous/mirror_location.rs` |
-//! | c12f8e6 | Agents do not say whose copies they have in another namespace, so these count as this control plane's. | `other_namespace` in `sync/admission.rs` |
-//! | 70f95f1 | Agents send no claims about their cluster, and are admitted like argocd-agent. | `mismatch` in `sync/admission.rs` |
+//! | c12f8e6 | Agents do not say whose copies they have in another namespace, so these count as this control plane's. | `other_namespace` in `sync/mismatch.rs` |
+//! | 70f95f1 | Agents send no claims about their cluster, and are admitted like argocd-agent. | `mismatch` in `sync/mismatch.rs` |
 //! | 70f95f1 | Agents lack the feature `OriginalFinalizers`, and their copies are deleted like those of argocd-agent. | `sync/deletion/controller/verdict.rs`; `former_agents` in `sync/status/destinations.rs` |
 
 use std::sync::Arc;
@@ -80,4 +80,17 @@ pub(crate) fn is_reported_elsewhere(is_elsewhere: Option<bool>) -> bool {
 /// `in_force`. Only agents built before c12f8e6 answer like that; 70f95f1 has no pauses yet.
 pub(crate) fn pauses_confirmed_by_newest(newest: u64, in_force: impl Iterator<Item = u64>) -> Vec<u64> {
     in_force.filter(|version| *version <= newest).collect()
+}
+
+/// Returns true for the name of the ServiceAccount that the CLI borrows for users who have only a client certificate.
+pub(crate) fn is_operator_account(name: &str) -> bool {
+    name.starts_with("system:serviceaccount:") && name.ends_with(":tiphys-operator")
+}
+
+/// Returns the name by which runners know a user. It is the ServiceAccount `tiphys-operator` for a person who has borrowed that,
+/// because `allow` lists and open sessions have its name.
+///
+/// Needed by b02cfb56.
+pub(crate) fn user_at_runner<'a>(name: &'a str, groups: &'a [String]) -> &'a str {
+    groups.iter().find(|group| is_operator_account(group)).map_or(name, String::as_str)
 }

@@ -5,12 +5,13 @@
 //! | port | used for | a request goes to | after a transient failure |
 //! |---|---|---|---|
 //! | [metrics](metrics_port) | all but remote commands | all principals if it is a GET, else the first that answers a probe | it fails |
-//! | [web](web_port), runner's socket | remote commands; commands that need a token | the first server that has answered a probe, until that fails | it is repeated |
+//! | [web](web_port), runner's socket | remote commands; logins at principals outside pods | the first server that has answered a probe, until that fails | it is repeated |
 //!
 //! Repeating a request does no harm, except for those of [`ApiClient::post_once`].
 
 mod connection;
 mod error;
+mod login;
 mod metrics_port;
 mod retry;
 mod server;
@@ -56,6 +57,8 @@ pub(crate) struct ApiClient {
     get_timeout: Duration,
     /// The path of the page with the metrics.
     metrics_path: String,
+    /// The control plane in which the metrics ports were found.
+    control_plane: Option<Box<Site>>,
     /// The pods of principals that should run and do not, as [`Self::of_principals`] has found them.
     pub(crate) stuck_pods: Vec<NotRunning>,
 }
@@ -89,7 +92,11 @@ impl ApiClient {
     pub(crate) async fn of_principals(site: &Site) -> Result<Self, Failure> {
         let (servers, stuck_pods) = metrics_port::find(site).await?;
         let servers = Servers::Known(servers.into_iter().map(Arc::new).collect());
-        Ok(Self { stuck_pods, ..Self::new(PortKind::Metrics, servers) })
+        Ok(Self {
+            stuck_pods,
+            control_plane: Some(Box::new(site.clone())),
+            ..Self::new(PortKind::Metrics, servers)
+        })
     }
 
     /// Makes a client for the one principal whose metrics are at `url`, the value of `--metrics-url`.
@@ -133,6 +140,7 @@ impl ApiClient {
             chosen: Mutex::default(),
             get_timeout: metrics_port::ANSWER_TIMEOUT,
             metrics_path: metrics_port::METRICS_PATH.to_owned(),
+            control_plane: None,
             stuck_pods: Vec::new(),
         }
     }
@@ -257,8 +265,27 @@ impl ApiClient {
     ) -> Result<Vec<u8>, ApiError> {
         match self.port {
             PortKind::Metrics if method == Method::GET => self.get_from_any(path).await,
-            PortKind::Metrics => self.server().await?.read(method, path, body, CLI_LONG_TIMEOUT).await,
+            PortKind::Metrics => Box::pin(self.change(method, path, body)).await,
             PortKind::Web | PortKind::RunnerSocket => whole(self.open(method, path, body).await?).await,
+        }
+    }
+
+    /// Sends a change to one metrics port. That of a principal outside pods gets no credentials, so if it asks for them, the
+    /// request goes to its web port.
+    async fn change(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Vec<u8>, ApiError> {
+        let answer = self.server().await?.read(method.clone(), path, body.clone(), CLI_LONG_TIMEOUT).await;
+        let needs_login = answer.as_ref().is_err_and(|error| error.is(StatusCode::UNAUTHORIZED));
+        if !needs_login {
+            return answer;
+        }
+        let Some(site) = self.control_plane.as_deref() else { return answer };
+        let user = Route::default().user_at(site).await?;
+        let web_ports = Self::new(PortKind::Web, Servers::WebPortsOf(site.clone(), Box::new(user)));
+        match web_ports.with_probe(self.probe_path).server().await {
+            Ok(server) => server.read(method, path, body, CLI_LONG_TIMEOUT).await,
+            Err(error) if error.is(StatusCode::UNAUTHORIZED) => Err(error),
+            // There is no web port, which the first refusal names as its remedy.
+            Err(_) => answer,
         }
     }
 

@@ -135,6 +135,15 @@ rules:
     resources: [customresourcedefinitions]
     resourceNames: [appprojects.argoproj.io, applications.argoproj.io, applicationsets.argoproj.io, progressiverollouts.tiphys.io, rolloutrecords.tiphys.io]
     verbs: [get]
+  # The CAs of the API server's clients. Without this, operators cannot log in with a client certificate.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [extension-apiserver-authentication]
+    verbs: [get]
+  # Checks the permissions of those operators.
+  - apiGroups: [authorization.k8s.io]
+    resources: [subjectaccessreviews]
+    verbs: [create]
 ---
 # The principal writes the status of managed agents' Applications, and copies of autonomous agents' Applications.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -770,6 +779,9 @@ spec:
             - name: ARGOCD_PRINCIPAL_RESOURCE_PROXY_ADDRESS
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.resource-proxy-address, optional: true}
+            - name: TIPHYS_PRINCIPAL_REQUIRE_REGISTRATION
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.require-registration, optional: true}
             - name: ARGOCD_PRINCIPAL_ENABLE_SELF_CLUSTER_REGISTRATION
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.enable-self-cluster-registration, optional: true}

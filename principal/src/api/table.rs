@@ -33,8 +33,9 @@ fn fleet_rows() -> Vec<Row> {
             .takes(&[("own", FLAG, "Do not ask other principals for their agents' queues and counters")]),
         Row::get("/api/agents/{agent}", FLEET, "One agent with its Applications", web::agent),
         Row::get("/api/agents", FLEET, "The agents that are registered with Argo CD", agents::list)
+            .for_own_agents()
             .takes(&[SELECTOR]),
-        Row::get("/api/applications", FLEET, "Applications across clusters", web::search::serve).takes(&[
+        Row::get("/api/applications", FLEET, "Applications across clusters", web::search::serve).for_own_agents().takes(&[
             (
                 "search",
                 TEXT,

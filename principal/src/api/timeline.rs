@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::{Path, Query, State};
+use axum::{Extension, Json};
 use futures::future::try_join_all;
 use http::StatusCode;
 use jiff::Timestamp;
@@ -35,6 +35,7 @@ use self::facts::Audience;
 use super::web::search::group_of;
 use crate::delivery::pause::PauseController;
 use crate::delivery::rollouts::Rollouts;
+use crate::endpoint::access::Credentials;
 use crate::endpoint::row::{NUMBER, Parameter, Row, SELECTOR, TEXT};
 use crate::endpoint::{FLEET, Parts, Refused};
 use crate::fleet::registry::AgentRegistry;
@@ -57,6 +58,7 @@ const OFFSET: Parameter = ("offset", NUMBER, "Number of items to skip");
 pub(super) fn rows() -> Vec<Row> {
     vec![
         Row::get("/api/timeline", FLEET, "The timeline of the fleet, newest first", of_fleet)
+            .for_own_agents()
             .takes(&[SEARCH, KIND, SINCE, SELECTOR, LIMIT, OFFSET]),
         Row::get(
             "/api/agents/{agent}/timeline",
@@ -77,13 +79,16 @@ struct Selection {
 
 async fn of_fleet(
     State(parts): State<Parts>,
+    Extension(credentials): Extension<Credentials>,
     Query(Selection { selector }): Query<Selection>,
     Query(filter): Query<Filter>,
 ) -> Result<Json<Timeline>, Refused> {
-    let selector =
-        Selector::parse(&selector).map_err(|why| Refused(StatusCode::BAD_REQUEST, why.to_string()))?;
+    let own = credentials.own_agents(&parts, &selector).await?;
+    let audience = if own.is_some() { Audience::OneAgent } else { Audience::Fleet };
+    let selector = Selector::parse(&own.unwrap_or(selector))
+        .map_err(|why| Refused(StatusCode::BAD_REQUEST, why.to_string()))?;
     let agents = select(&parts, |agent| selector.matches(&agent.labels))?;
-    let scope = Scope { agents, is_whole_fleet: selector == Selector::default(), audience: Audience::Fleet };
+    let scope = Scope { agents, is_whole_fleet: selector == Selector::default(), audience };
     answer(&parts, &scope, filter).await.map(Json)
 }
 

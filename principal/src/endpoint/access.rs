@@ -1,5 +1,8 @@
 //! Access control of the operator API: authenticates users, and checks their permission for each request.
 
+mod certificate;
+mod kubernetes_user;
+mod own_agents;
 mod scope;
 mod token;
 
@@ -18,14 +21,18 @@ use http::uri::Authority;
 use http::{HeaderMap, HeaderValue, StatusCode};
 use ipnet::IpNet;
 use serde::Serialize;
+use tiphys_core::security::certificate_proof;
 use tiphys_core::security::passwords::Passwords;
 use tiphys_net::http::audit::User;
 use tiphys_net::http::pages::TrustedClients;
 use tiphys_net::transport::Peer;
 
+use self::certificate::Certified;
+use self::kubernetes_user::KubernetesUser;
 use self::scope::narrower_urls;
-use self::token::Cache;
-pub(crate) use self::token::{Identity, Token};
+pub(crate) use self::token::Identity;
+use self::token::{Cache, Token};
+use crate::earlier_releases::is_operator_account;
 
 /// The non-resource URL on which RBAC grants permissions for remote commands. `/COMMAND/AGENT` follows it.
 pub(crate) const RUN_URL: &str = "/tiphys/run";
@@ -52,6 +59,16 @@ pub struct Access {
     without_login: WithoutLogin,
     /// The cache of successful logins and permission checks.
     allowed: Cache,
+    /// The principal's own client, if users may log in with their client certificates.
+    certificates: Option<kube::Client>,
+}
+
+/// The headers with which a request logs in.
+#[derive(Clone, Default)]
+struct Presented {
+    authorization: Option<HeaderValue>,
+    /// A [`certificate_proof`].
+    certificate: Option<HeaderValue>,
 }
 
 #[derive(Clone)]
@@ -92,6 +109,8 @@ pub(crate) struct Permission {
     pub(crate) is_by_command: bool,
     /// True if only the port of the web page serves the request.
     pub(crate) is_web_only: bool,
+    /// True if a user without the permission gets the part about the agents that they may see.
+    pub(crate) is_for_own_agents: bool,
 }
 
 impl Permission {
@@ -114,6 +133,8 @@ pub(crate) enum Refused {
     /// The credentials are wrong.
     #[error("user, password or token is wrong")]
     WrongCredentials,
+    #[error("the client certificate is refused: {0}")]
+    Certificate(String),
     /// The user is authenticated, but not authorised.
     #[error("{} may not {verb} {url}: a ClusterRole has to allow it under nonResourceURLs", name_of(user))]
     NotAllowed { user: User, verb: &'static str, url: String },
@@ -122,7 +143,7 @@ pub(crate) enum Refused {
     #[error("changes need --web-auth kubernetes, or a token on the port of the metrics")]
     ReadOnly(User),
     /// The API server could not check the credentials.
-    #[error("the API server cannot check the token: {0}")]
+    #[error("the API server cannot check the credentials: {0}")]
     ApiServerFailed(String),
     /// A remote command needs the user's name from Kubernetes, but the port has no login by token, or the API server does not
     /// tell the name of the token's user.
@@ -140,9 +161,10 @@ pub(crate) enum Refused {
 impl Refused {
     pub(crate) fn status(&self) -> StatusCode {
         match self {
-            Self::MissingCredentials | Self::AnonymousChange | Self::WrongCredentials => {
-                StatusCode::UNAUTHORIZED
-            }
+            Self::MissingCredentials
+            | Self::AnonymousChange
+            | Self::WrongCredentials
+            | Self::Certificate(_) => StatusCode::UNAUTHORIZED,
             Self::NotAllowed { .. } | Self::ReadOnly(_) | Self::Anonymous => StatusCode::FORBIDDEN,
             Self::ApiServerFailed(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::OtherPort => StatusCode::NOT_FOUND,
@@ -152,7 +174,7 @@ impl Refused {
 
 impl Access {
     fn new(login: Option<Login>, without_login: WithoutLogin) -> Self {
-        Self { login, without_login, allowed: Cache::default() }
+        Self { login, without_login, allowed: Cache::default(), certificates: None }
     }
 
     /// Returns the access control of a port without a login: every client may read, and only trusted ones on the same host may
@@ -170,6 +192,12 @@ impl Access {
     /// also decides about their permissions. Credentials in `server` are not used.
     pub fn kubernetes(server: kube::Config) -> Self {
         Self::new(Some(Login::Kubernetes(Arc::new(server))), WithoutLogin::Nothing)
+    }
+
+    /// Lets users of the API server log in with their client certificates, too. `client` has the principal's own credentials.
+    #[must_use]
+    pub fn with_certificates(self, client: kube::Client) -> Self {
+        Self { certificates: Some(client), ..self }
     }
 
     /// Allows these requests without a login, in the place of those that were allowed so far.
@@ -193,25 +221,59 @@ impl Access {
     /// for only the agent, approver or rollout that the request names, each of which suffices too.
     async fn check(
         &self,
-        authorization: Option<&HeaderValue>,
+        presented: &Presented,
         is_trusted: bool,
         permission: Permission,
         narrower: &[String],
     ) -> Result<User, Refused> {
-        let (Some(login), Some(header)) = (&self.login, authorization) else {
-            return self.check_without_login(is_trusted, permission);
-        };
-        let proof = self.proof(header)?;
-        match login {
-            Login::Passwords(passwords) => {
-                let user = self.log_in_with_password(passwords, proof).await?;
+        match (&self.login, &presented.authorization) {
+            (Some(Login::Passwords(passwords)), Some(header)) => {
+                let user = self.log_in_with_password(passwords, self.proof(header)?).await?;
                 // Passwords are meant for viewers.
                 if permission.is_read() { Ok(user) } else { Err(Refused::ReadOnly(user)) }
             }
-            Login::Kubernetes(server) => {
-                by_token(&Token::new(proof, server, &self.allowed), permission, narrower).await
+            (Some(Login::Kubernetes(_)), Some(_)) => {
+                let checked = authorize(&self.kubernetes_user(presented).await?, permission, narrower).await;
+                if matches!(checked, Err(Refused::NotAllowed { .. })) && presented.certificate.is_some() {
+                    // If only the borrowed account was judged, the person has to learn why.
+                    self.certified(presented).await?;
+                }
+                checked
             }
+            (Some(Login::Kubernetes(_)), None) if presented.certificate.is_some() => {
+                match self.check_without_login(is_trusted, permission) {
+                    Ok(nobody) if permission.is_read() => Ok(nobody),
+                    // The CLI always sends its certificate. Where none is needed, it only names the author of a change.
+                    Ok(nobody) => Ok(self
+                        .identify(presented)
+                        .await
+                        .map_or(nobody, |operator| User(operator.identity.name))),
+                    Err(_) => authorize(&self.kubernetes_user(presented).await?, permission, narrower).await,
+                }
+            }
+            (Some(_), None) | (None, _) => self.check_without_login(is_trusted, permission),
         }
+    }
+
+    async fn kubernetes_user(&self, presented: &Presented) -> Result<KubernetesUser, Refused> {
+        let Some(Login::Kubernetes(server)) = &self.login else { return Err(Refused::Anonymous) };
+        let Some(header) = &presented.authorization else {
+            return Ok(KubernetesUser { token: None, certified: Some(self.certified(presented).await?) });
+        };
+        let token = Token::new(self.proof(header)?, server, &self.allowed);
+        let is_borrowed = presented.certificate.is_some()
+            && token.identity().await?.is_some_and(|it| is_operator_account(&it.name));
+        // The account alone suffices, as where this principal may not check certificates.
+        let certified = if is_borrowed { self.certified(presented).await.ok() } else { None };
+        Ok(KubernetesUser { token: Some(token), certified })
+    }
+
+    async fn certified(&self, presented: &Presented) -> Result<Certified, Refused> {
+        let proof = presented.certificate.as_ref().and_then(|header| header.to_str().ok());
+        let (Some(proof), Some(client)) = (proof, &self.certificates) else {
+            return Err(Refused::MissingCredentials);
+        };
+        Certified::verify(proof, client, &self.allowed).await
     }
 
     /// Checks a request that has no credentials, or that arrives at a port without a login.
@@ -262,22 +324,20 @@ impl Access {
         Ok(proof)
     }
 
-    /// Authenticates the user of a remote command by a Kubernetes token. This checks no permission: the handler does that.
-    async fn identify(&self, authorization: Option<&HeaderValue>) -> Result<Operator, Refused> {
-        let Some(Login::Kubernetes(server)) = &self.login else { return Err(Refused::Anonymous) };
-        let header = authorization.ok_or(Refused::MissingCredentials)?;
-        let token = Token::new(self.proof(header)?, server, &self.allowed);
-        let identity = token.identity().await?.ok_or(Refused::Anonymous)?;
-        Ok(Operator { identity, token: Arc::new(token) })
+    /// Authenticates the user of a remote command. This checks no permission: the handler does that.
+    async fn identify(&self, presented: &Presented) -> Result<Operator, Refused> {
+        let user = self.kubernetes_user(presented).await?;
+        let identity = user.identity().await?.ok_or(Refused::Anonymous)?;
+        Ok(Operator { identity, user: Arc::new(user) })
     }
 }
 
-/// The user of a request about a remote command. The Kubernetes token is valid, but no permission has been checked yet: the
+/// The user of a request about a remote command. The credentials are valid, but no permission has been checked yet: the
 /// handler has to do that.
 #[derive(Clone)]
 pub(crate) struct Operator {
     pub(crate) identity: Identity,
-    pub(crate) token: Arc<Token>,
+    pub(crate) user: Arc<KubernetesUser>,
 }
 
 impl Operator {
@@ -290,7 +350,7 @@ impl Operator {
 #[derive(Clone)]
 pub(crate) struct Credentials {
     access: Access,
-    authorization: Option<HeaderValue>,
+    presented: Presented,
     is_trusted: bool,
     permission: Permission,
 }
@@ -298,9 +358,7 @@ pub(crate) struct Credentials {
 impl Credentials {
     /// Checks that the user may also use the request's verb on another non-resource URL.
     pub(crate) async fn require(&self, url: &'static str) -> Result<User, Refused> {
-        self.access
-            .check(self.authorization.as_ref(), self.is_trusted, Permission { url, ..self.permission }, &[])
-            .await
+        self.access.check(&self.presented, self.is_trusted, Permission { url, ..self.permission }, &[]).await
     }
 }
 
@@ -318,32 +376,39 @@ pub(crate) async fn require_permission(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let authorization = request.headers().get(AUTHORIZATION).cloned();
+    let presented = Presented {
+        authorization: request.headers().get(AUTHORIZATION).cloned(),
+        certificate: request.headers().get(certificate_proof::HEADER).cloned(),
+    };
     let is_trusted = is_trusted(&request, permission);
     let checked = if permission.is_web_only && request.extensions().get::<WebPort>().is_none() {
         Err(Refused::OtherPort)
     } else if permission.is_by_command {
         // The handler gets the `Operator`, and checks the permission itself.
-        access.identify(authorization.as_ref()).await.map(|operator| {
+        access.identify(&presented).await.map(|operator| {
             let user = User(operator.name().to_owned());
             request.extensions_mut().insert(operator);
             user
         })
     } else {
         let narrower = narrower_urls(permission.url, permission.route, request.uri().path());
-        access.check(authorization.as_ref(), is_trusted, permission, &narrower).await
+        match access.check(&presented, is_trusted, permission, &narrower).await {
+            // The handler asks `Credentials::own_agents`.
+            Err(Refused::NotAllowed { user, .. }) if permission.is_for_own_agents => Ok(user),
+            checked => checked,
+        }
     };
 
     match checked {
         Ok(user) => {
             request.extensions_mut().insert(user.clone());
-            request.extensions_mut().insert(Credentials { access, authorization, is_trusted, permission });
+            request.extensions_mut().insert(Credentials { access, presented, is_trusted, permission });
             let mut response = next.run(request).await;
             response.extensions_mut().insert(user);
             response
         }
         Err(refused) => {
-            if matches!(refused, Refused::WrongCredentials) {
+            if matches!(refused, Refused::WrongCredentials | Refused::Certificate(_)) {
                 tokio::time::sleep(REFUSAL_DELAY).await;
             }
             denial(&refused, access.scheme(), request.headers())
@@ -465,13 +530,17 @@ async fn by_password(passwords: &Passwords, proof: &str) -> Result<String, Refus
     Ok(user.to_owned())
 }
 
-/// Asks the API server whether the token's user has the permission, or else one of the `narrower` ones.
-async fn by_token(token: &Token, permission: Permission, narrower: &[String]) -> Result<User, Refused> {
-    let user = User(token.identity().await?.unwrap_or_default().name);
+/// Asks the API server whether the user has the permission, or else one of the `narrower` ones.
+async fn authorize(
+    known: &KubernetesUser,
+    permission: Permission,
+    narrower: &[String],
+) -> Result<User, Refused> {
+    let user = User(known.identity().await?.unwrap_or_default().name);
     let mut urls = vec![permission.url.to_owned()];
     urls.extend_from_slice(narrower);
     for url in &urls {
-        if token.may(permission.verb, url).await? {
+        if known.may(permission.verb, url).await? {
             return Ok(user);
         }
     }
@@ -501,6 +570,7 @@ mod tests {
         needs_user: false,
         is_by_command: false,
         is_web_only: false,
+        is_for_own_agents: false,
     };
     const PAUSE: Permission = Permission { verb: "post", url: "/tiphys/fleet/pause", ..VIEW };
 
@@ -509,7 +579,9 @@ mod tests {
         header: Option<&HeaderValue>,
         permission: Permission,
     ) -> Result<User, Refused> {
-        access.check(header, false, permission, &[]).await
+        access
+            .check(&Presented { authorization: header.cloned(), certificate: None }, false, permission, &[])
+            .await
     }
 
     fn basic(text: &str) -> HeaderValue {
@@ -572,10 +644,13 @@ mod tests {
     async fn same_host_needs_no_login_but_a_proven_author() {
         let access = Access::passwords(users()).or_without_login(WithoutLogin::SameHost);
         for permission in [VIEW, PAUSE] {
-            assert!(access.check(None, true, permission, &[]).await.is_ok());
+            assert!(access.check(&Presented::default(), true, permission, &[]).await.is_ok());
             assert!(matches!(check(&access, None, permission).await, Err(Refused::MissingCredentials)));
             let proven = Permission { needs_user: true, ..permission };
-            assert!(matches!(access.check(None, true, proven, &[]).await, Err(Refused::MissingCredentials)));
+            assert!(matches!(
+                access.check(&Presented::default(), true, proven, &[]).await,
+                Err(Refused::MissingCredentials)
+            ));
         }
         let open = access.or_without_login(WithoutLogin::Reads);
         assert!(check(&open, None, VIEW).await.is_ok());

@@ -33,6 +33,8 @@ pub(crate) struct Row<S = Parts> {
     pub(crate) reads: Option<Content>,
     /// True if only the port of the web page serves the request. Other ports answer 404.
     pub(crate) is_web_only: bool,
+    /// True if a user without the permission gets the part about the agents that they may see.
+    pub(crate) is_for_own_agents: bool,
     /// True if the request goes into the audit log although it is a GET. Other methods always do.
     pub(crate) is_recorded: bool,
     /// True if even clients on the same host need a login.
@@ -76,6 +78,7 @@ impl<S: Clone + Send + Sync + 'static> Row<S> {
             gives: H::CONTENT,
             reads: None,
             is_web_only: false,
+            is_for_own_agents: false,
             is_recorded: false,
             needs_user: false,
             handler: on(filter, handler),
@@ -111,6 +114,7 @@ impl<S: Clone + Send + Sync + 'static> Row<S> {
             needs_user: self.needs_user,
             is_by_command: self.is_by_command,
             is_web_only: self.is_web_only,
+            is_for_own_agents: self.is_for_own_agents,
         };
         let checked = self.handler.route_layer(from_fn_with_state(permission, require_permission));
         let is_audited = self.is_recorded || self.method != Method::GET;
@@ -123,6 +127,11 @@ impl<S: Clone + Send + Sync + 'static> Row<S> {
 
     pub(crate) fn reads(self, schema: SchemaFn) -> Self {
         Self { reads: Some(Content::Json(schema)), ..self }
+    }
+
+    /// Lets the handler answer users who may see only some agents. It has to ask `Credentials::own_agents`.
+    pub(crate) fn for_own_agents(self) -> Self {
+        Self { is_for_own_agents: true, ..self }
     }
 
     /// Makes the request go into the audit log although it is a GET.

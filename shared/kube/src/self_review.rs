@@ -1,7 +1,10 @@
-//! Asks the API server about the user of a client.
+//! Asks the API server about the user of a client, or with that client about another user.
 
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
-use k8s_openapi::api::authorization::v1::{SelfSubjectAccessReview, SelfSubjectAccessReviewSpec};
+use k8s_openapi::api::authorization::v1::{
+    NonResourceAttributes, SelfSubjectAccessReview, SelfSubjectAccessReviewSpec, SubjectAccessReview,
+    SubjectAccessReviewSpec,
+};
 use kube::api::PostParams;
 use kube::{Api, Client};
 
@@ -24,4 +27,24 @@ pub async fn may(client: &Client, spec: SelfSubjectAccessReviewSpec) -> Result<b
     let review = SelfSubjectAccessReview { spec, ..SelfSubjectAccessReview::default() };
     let answer = Api::all(client.clone()).create(&PostParams::default(), &review).await?;
     Ok(answer.status.is_some_and(|status| status.allowed))
+}
+
+/// Returns whether another user may use a verb on a non-resource URL, or `None` if the API server's answer does not tell.
+pub async fn may_user(
+    client: &Client,
+    user: &str,
+    groups: &[String],
+    verb: &str,
+    url: &str,
+) -> Result<Option<bool>, kube::Error> {
+    let attributes = NonResourceAttributes { path: Some(url.to_owned()), verb: Some(verb.to_owned()) };
+    let spec = SubjectAccessReviewSpec {
+        user: Some(user.to_owned()),
+        groups: Some(groups.to_vec()),
+        non_resource_attributes: Some(attributes),
+        ..Default::default()
+    };
+    let review = SubjectAccessReview { spec, ..Default::default() };
+    let answer = Api::all(client.clone()).create(&PostParams::default(), &review).await?;
+    Ok(answer.status.map(|status| status.allowed))
 }

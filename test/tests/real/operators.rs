@@ -10,7 +10,7 @@ use tiphys_admin::pause_log;
 use tiphys_test::load::runs;
 
 use super::managed::{cluster, config};
-use crate::suite::harness::fleet::Fleet;
+use crate::suite::harness::fleet::{Cluster, Fleet};
 
 /// Creates a service account that may use these verbs on the fleet's commands. Returns its token.
 async fn user(client: &Client, namespace: &str, name: &str, verbs: &[&str]) -> String {
@@ -21,7 +21,9 @@ async fn user(client: &Client, namespace: &str, name: &str, verbs: &[&str]) -> S
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_users_with_path_rights_command_fleet() {
     let agent = format!("operated-{}", std::process::id());
-    let clusters = BTreeMap::from([(agent, cluster("cluster-1").await)]);
+    let other = format!("{agent}-other");
+    let clusters =
+        BTreeMap::from([(agent.clone(), cluster("cluster-1").await), (other.clone(), Cluster::embedded())]);
     let mut fleet = Fleet::prepare(cluster("cluster-0").await, clusters, &[], 16 << 20).await;
     let mut server = config("cluster-0").await;
     server.auth_info = AuthInfo::default();
@@ -71,6 +73,23 @@ async fn only_users_with_path_rights_command_fleet() {
     assert_eq!(ask(&team, "POST", "/api/rollouts/shop/rollback").await.0, 404);
     assert_eq!(ask(&team, "POST", "/api/rollouts/shop2/rollback").await.0, 403);
     assert_eq!(ask(&team, "GET", "/api/rollouts").await.0, 403);
+
+    let rules = json!([{"nonResourceURLs": [format!("/tiphys/fleet/agents/{agent}")], "verbs": ["get"]}]);
+    let tenant = runs::user(&control, &namespace, "tenant", rules).await.unwrap();
+    fleet.create(&other, "theirs").await;
+    fleet.create(&agent, "ours").await;
+    let listed = Fleet::until("the tenant's Application", async || {
+        Some(ask(&tenant, "GET", "/api/applications").await.1.to_string())
+            .filter(|list| list.contains("ours"))
+    })
+    .await;
+    assert!(!listed.contains("theirs"), "{listed}");
+    for path in ["/api/applications", "/api/timeline", "/api/agents"] {
+        assert_eq!(ask(&tenant, "GET", path).await.0, 200, "{path}");
+        assert_eq!(ask(&nobody, "GET", path).await.0, 403, "{path}");
+        let foreign = format!("{path}?selector=argocd-agent.argoproj-labs.io/agent-name%3D{other}");
+        assert_eq!(ask(&tenant, "GET", &foreign).await.0, 403, "{path}");
+    }
 
     let maps: Api<ConfigMap> = Api::namespaced(control, &namespace);
     assert!(pause_log::list(&maps).await.unwrap().is_empty());

@@ -35,6 +35,7 @@ use crate::suite::harness::managed_cases;
 mod fleet_commands;
 mod install;
 mod joining;
+mod logins;
 mod on_nodes;
 mod program;
 mod record;
@@ -277,7 +278,8 @@ async fn autonomous_agent_and_principal_need_their_roles() {
     here.create(&PostParams::default(), &application("unanswered", "main")).await.unwrap();
     until_stall_is_examined(&mut fleet, &name, &autonomous).await;
 
-    principal.assert_roles_fit().await;
+    // Only the logins of operators need these reviews, which `logins` tests.
+    principal.assert_roles_fit_except(&["subjectaccessreviews"]).await;
     // It writes ConfigMaps only if the control plane has a second site.
     autonomous.assert_roles_fit_except(&["configmaps"]).await;
     assert!(!principal.may("delete", "namespaces", "").await, "it may delete namespaces");

@@ -391,11 +391,11 @@ async fn registered_agent_is_away_until_it_is_removed() {
     until_states(&fleet, &[("edge", "paused"), ("far", "paused")]).await;
     secrets.delete("edge", &DeleteParams::default()).await.unwrap();
     fleet.kill_agent("far");
-    until_states(&fleet, &[("edge", "paused"), ("far", "away")]).await;
+    until_states(&fleet, &[("edge", "refused"), ("far", "away")]).await;
     secrets.delete("far", &DeleteParams::default()).await.unwrap();
+    until_states(&fleet, &[("edge", "refused")]).await;
+    register(&fleet, "edge").await;
     until_states(&fleet, &[("edge", "paused")]).await;
-    fleet.kill_agent("edge");
-    until_states(&fleet, &[]).await;
 }
 
 /// A client whose requests fail, and whose watches end, while the token is cancelled.

@@ -3,7 +3,7 @@
 //! The API server's proxy for pods is no substitute for a port-forward: it removes the header `Authorization`, sends
 //! requests to the pod unencrypted, and the pod cannot tell its users from others on the network.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -13,22 +13,17 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Pod;
-use kube::client::middleware::AuthLayer;
 use kube::client::{Body, ConfigExt as _};
-use kube::config::AuthInfo;
 use kube::{Api, Client, Config};
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use tiphys_core::process::tasks;
-use tiphys_core::text_file;
-use tiphys_kube::client::PluginToken;
 use tiphys_kube::pod_port;
 use tiphys_net::transport::Stream;
 use tokio::net::UnixStream;
 use tokio_rustls::TlsConnector;
-use tower::{BoxError, ServiceBuilder, service_fn};
+use tower::{BoxError, service_fn};
 
-use crate::failure::{Failure, OrFail as _};
 use crate::operator::outside_pods::WebPort;
 
 /// A server whose identity is known without a certificate, so that it may get the user's token: a pod behind a port-forward,
@@ -42,43 +37,25 @@ pub(super) enum Endpoint {
     Socket(PathBuf),
 }
 
-/// The source of the bearer token for each request: the kubeconfig itself, or its credential plugin. The clients of several
-/// endpoints can share one.
-pub(super) enum Login {
-    /// kube adds the token of the kubeconfig.
-    Token(AuthLayer),
-    /// A credential plugin prints the token. Tiphys runs it itself, because kube's errors quote the plugin's environment
-    /// variables.
-    Plugin(Arc<PluginToken>),
-}
-
 /// The connections to one endpoint, which are reused for later requests.
 ///
 /// hyper-util's client is no substitute. It wraps the error of a failed connection in its own, so a port-forward that the API
 /// server forbids would not reach the caller as a 403. It also starts a new port-forward while it waits for an idle one.
 struct Pool {
     endpoint: Endpoint,
-    plugin: Option<Arc<PluginToken>>,
     /// Whether a new connection begins with a TLS handshake. It turns false when a handshake fails.
     tries_tls: AtomicBool,
     open: Mutex<Vec<SendRequest<Body>>>,
 }
 
 impl Endpoint {
-    /// Returns a client that sends its requests to this endpoint, with the token of `login`.
+    /// Returns a client that sends its requests to this endpoint.
     ///
     /// With `may_have_tls`, the first connection finds out whether the server speaks TLS, because not every user may read the
     /// principal's options.
-    pub(super) fn client(self, login: Option<&Login>, may_have_tls: bool) -> Client {
-        let (login, plugin) = match login {
-            Some(Login::Token(layer)) => (Some(layer), None),
-            Some(Login::Plugin(plugin)) => (None, Some(Arc::clone(plugin))),
-            None => (None, None),
-        };
-        let pool =
-            Arc::new(Pool { endpoint: self, plugin, tries_tls: may_have_tls.into(), open: Mutex::default() });
-        let send = service_fn(move |request| Arc::clone(&pool).send(request));
-        Client::new(ServiceBuilder::new().option_layer(login).map_err(BoxError::from).service(send), "")
+    pub(super) fn client(self, may_have_tls: bool) -> Client {
+        let pool = Arc::new(Pool { endpoint: self, tries_tls: may_have_tls.into(), open: Mutex::default() });
+        Client::new(service_fn(move |request| Arc::clone(&pool).send(request)), "")
     }
 
     async fn connect(&self) -> Result<Box<dyn Stream>, BoxError> {
@@ -93,11 +70,6 @@ impl Endpoint {
 impl Pool {
     /// Sends a request over an idle connection, or else over a new one, and keeps the connection for later requests.
     async fn send(self: Arc<Self>, mut request: Request<Body>) -> Result<Response<Incoming>, BoxError> {
-        if let Some(plugin) = &self.plugin
-            && let Some(header) = plugin.header().await?
-        {
-            request.headers_mut().insert(http::header::AUTHORIZATION, header);
-        }
         let mut sender = match self.take_idle() {
             Some(sender) => sender,
             None => {
@@ -138,29 +110,4 @@ impl Pool {
         }
         self.endpoint.connect().await
     }
-}
-
-/// Returns the parts of a kubeconfig's user that yield a token. Passwords and keys are left out, because only the API server
-/// may see them.
-pub(super) fn token_of(user: &AuthInfo) -> AuthInfo {
-    // kube reads a token file again when the token is rotated, but would send a line break at its end. So a file with such
-    // white space is read here, once.
-    let file = user.token_file.as_ref().and_then(|path| text_file::read(Path::new(path)).ok());
-    if let Some(token) = file.filter(|token| token.trim() != token && !token.trim().is_empty()) {
-        return AuthInfo { token: Some(token.trim().to_owned().into()), ..AuthInfo::default() };
-    }
-    let AuthInfo { token, token_file, exec, auth_provider, .. } = user.clone();
-    AuthInfo { token, token_file, exec, auth_provider, ..AuthInfo::default() }
-}
-
-/// Prepares the login of `user`, or returns `None` if the user has no token. A credential plugin has its first run here,
-/// because it may take longer than the timeout of a request.
-pub(super) async fn login(user: &AuthInfo) -> Result<Option<Login>, Failure> {
-    if let Some(plugin) = PluginToken::of(user) {
-        let header = plugin.header().await.or_fail("cannot use the credentials of the kubeconfig")?;
-        return Ok(header.map(|_| Login::Plugin(Arc::new(plugin))));
-    }
-    let mut config = Config::new(Uri::from_static("http://localhost"));
-    config.auth_info = AuthInfo { exec: None, ..user.clone() };
-    Ok(config.auth_layer().or_fail("cannot use the credentials of the kubeconfig")?.map(Login::Token))
 }

@@ -14,8 +14,9 @@ use kube::Config;
 use tiphys_kube::client::client_of_principal;
 use tiphys_kube::pod_status::NotRunning;
 
-use super::connection::{Endpoint, login, token_of};
+use super::connection::Endpoint;
 use super::error::ApiError;
+use super::login::{Login, credentials_of};
 use super::server::{CHECK, Port, Server};
 use crate::earlier_releases::PodProxy;
 use crate::failure::{Failure, OrFail as _};
@@ -132,14 +133,14 @@ async fn samples(principal: &Server, path: &str, timeout: Duration) -> Result<Ve
     Ok(samples)
 }
 
-/// Makes a client for the metrics port of each pod, which connects by a port-forward and sends the kubeconfig's token, if it
-/// has one. If a pod does not show its port, the default is assumed.
+/// Makes a client for the metrics port of each pod, which connects by a port-forward and logs in as the kubeconfig's
+/// user. If a pod does not show its port, the default is assumed.
 async fn in_pods(site: &Site, pods: &[PrincipalPod]) -> Result<Vec<Server>, Failure> {
     // Principals outside pods get no token, so no credential plugin has to run for them.
     if pods.is_empty() {
         return Ok(Vec::new());
     }
-    let login = login(&token_of(&site.config.auth_info)).await?;
+    let login = Login::new(&credentials_of(&site.config.auth_info)).await?;
 
     let mut found = Vec::new();
     for pod in pods {
@@ -148,7 +149,7 @@ async fn in_pods(site: &Site, pods: &[PrincipalPod]) -> Result<Vec<Server>, Fail
         let name = &pod.name;
         let endpoint = Endpoint::Pod { pods: Box::new(site.api()), name: name.clone(), port };
         let may_have_tls = false;
-        let http = endpoint.client(login.as_ref(), may_have_tls);
+        let http = login.client(endpoint.client(may_have_tls));
         let proxy = PodProxy::new(site.client.clone(), &site.namespace, name, port);
         let port = Port::Metrics { proxy: Some(proxy) };
         found.push(Server { name: format!("principal {name}"), http, port });

@@ -47,8 +47,8 @@ pub(super) enum Port {
     },
     /// The web port of a principal, or the socket of a runner.
     Web {
-        /// Whether requests carry a bearer token. This decides the message for a 401.
-        has_token: bool,
+        /// Whether requests carry a token or a proof of a certificate. This decides the message for a 401.
+        has_credentials: bool,
         /// The advice for the user if the server cannot be reached.
         remedy: String,
     },
@@ -166,14 +166,18 @@ impl Server {
                 Failure::new(format!("{name}: {message}")).remedy(match proxy {
                     Some(_) => "use a kubeconfig with a token, as `kubectl create token NAME` makes one",
                     None if is_read => "use the account of the principal, or sudo",
-                    None => "use a kubeconfig that may create ConfigMaps in the principal's namespace",
+                    None => "a principal outside pods takes logins only with --web-port, and none on standby; pauses and failovers also \
+                             work with a kubeconfig that may create ConfigMaps in its namespace, and update them",
                 })
             }
             (Port::Web { .. }, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, Some("Basic" | "")) => {
                 Failure::new(format!("{name} has --web-auth password or none, and starts no commands"))
                     .remedy("start it with --web-auth kubernetes")
             }
-            (Port::Web { has_token: true, .. }, StatusCode::UNAUTHORIZED, _) => {
+(Port::Web { .. }, StatusCode::UNAUTHORIZED, _) if message.contains("client certificate") => {
+Failure::new(format!("{name}: {message}")).remedy("correct that, or use a kubeconfig with a token")
+}
+            (Port::Web { has_credentials: true, .. }, StatusCode::UNAUTHORIZED, _) => {
                 Failure::new(format!("{name}: {message}")).remedy(TOKEN)
             }
             (Port::Web { .. }, StatusCode::UNAUTHORIZED, _) => {

@@ -17,8 +17,9 @@ use serde_json::Value;
 use tiphys_kube::client::client_of_principal;
 use tiphys_runs::runner::SOCKET;
 
-use super::connection::{Endpoint, login, token_of};
+use super::connection::Endpoint;
 use super::error::ApiError;
+use super::login::{Login, credentials_of, has_token};
 use super::server::{OPERATOR, Port, Server, TOKEN};
 use crate::earlier_releases;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
@@ -48,7 +49,7 @@ pub(crate) struct Route {
     /// File with the CA of the certificate at --api; by default the CAs of the system
     #[arg(long, global = true, env = "TIPHYS_API_CA", value_name = "FILE")]
     api_ca: Option<PathBuf>,
-    /// Bearer token of the control plane; by default that of the kubeconfig, or else one of the service account tiphys-operator
+    /// Bearer token of the control plane; by default the credentials of the kubeconfig are used
     #[arg(long, global = true, env = "TIPHYS_API_TOKEN", hide_env_values = true, value_name = "TOKEN")]
     token: Option<String>,
 }
@@ -57,16 +58,17 @@ impl Route {
     /// Returns a client for the web port at `url`, the value of `--api`. It logs in with `--token`, or else with a token of the
     /// control plane; only in that case is a kubeconfig needed.
     pub(super) async fn server_at(&self, url: &str, targets: &Targets) -> Result<Server, Failure> {
-        let mut config = config_of(url, self.api_ca.as_deref())?;
-        config.auth_info = match &self.token {
+        let config = config_of(url, self.api_ca.as_deref())?;
+        let user = match &self.token {
             Some(token) => with_token(token)?,
             None => user_of(&targets.control_plane().await.remedy(TOKEN)?).await,
         };
+        let login = Login::new(&user).await?;
         Ok(Server {
             name: format!("the principal at {url}"),
-            http: client_of_principal(&config).or_fail("cannot make a client for --api")?,
+            http: login.client(client_of_principal(&config).or_fail("cannot make a client for --api")?),
             port: Port::Web {
-                has_token: has_token(&config.auth_info),
+                has_credentials: login.has_credentials(),
                 remedy: "check --api; a certificate of your own CA needs --api-ca FILE".into(),
             },
         })
@@ -87,8 +89,8 @@ pub(super) fn runner_at(socket: &Path) -> Server {
     let may_have_tls = false;
     Server {
         name: format!("the runner at {}", socket.display()),
-        http: Endpoint::Socket(socket.to_owned()).client(None, may_have_tls),
-        port: Port::Web { has_token: false, remedy: remedy.into() },
+        http: Endpoint::Socket(socket.to_owned()).client(may_have_tls),
+        port: Port::Web { has_credentials: false, remedy: remedy.into() },
     }
 }
 
@@ -117,7 +119,7 @@ struct WebEndpoint {
 /// principal runs, or none has a web port.
 pub(super) async fn find(site: &Site, user: &AuthInfo) -> Result<Vec<Arc<Server>>, Failure> {
     let endpoints = web_endpoints(site).await?;
-    let login = login(user).await?;
+    let login = Login::new(user).await?;
 
     let mut servers = Vec::new();
     for WebEndpoint { principal, endpoint, may_have_tls } in endpoints {
@@ -127,8 +129,11 @@ pub(super) async fn find(site: &Site, user: &AuthInfo) -> Result<Vec<Arc<Server>
         };
         servers.push(Arc::new(Server {
             name: format!("principal {principal}"),
-            port: Port::Web { has_token: login.is_some(), remedy: format!("{check}, {BY_URL}") },
-            http: endpoint.client(login.as_ref(), may_have_tls),
+            port: Port::Web {
+                has_credentials: login.has_credentials(),
+                remedy: format!("{check}, {BY_URL}"),
+            },
+            http: login.client(endpoint.client(may_have_tls)),
         }));
     }
     Ok(servers)
@@ -213,20 +218,16 @@ fn read_ca(path: &Path) -> Result<Vec<Vec<u8>>, Failure> {
     Ok(certificates)
 }
 
-fn has_token(AuthInfo { token, token_file, exec, auth_provider, .. }: &AuthInfo) -> bool {
-    token.is_some() || token_file.is_some() || exec.is_some() || auth_provider.is_some()
-}
-
-/// Returns the credentials with which the user logs in at a principal: the token of the kubeconfig, if it has one.
+/// Returns the credentials with which the user of the kubeconfig logs in at a web port.
 ///
-/// A client certificate proves nothing to a principal, so for its owner this requests a token of the service account
-/// [`OPERATOR`]. If the API server refuses that, the result has no token, and the principal's refusal names the remedy.
+/// The owner of a client certificate also borrows the service account [`OPERATOR`], if the API server allows that. Principals of
+/// earlier releases take only tokens, and roles and `allow` lists may name that account.
 async fn user_of(site: &Site) -> AuthInfo {
-    let own = token_of(&site.config.auth_info);
-    if has_token(&own) {
-        return own;
+    let mut user = credentials_of(&site.config.auth_info);
+    if !has_token(&user) {
+        user.token = operator_token(site).await.and_then(|account| account.token);
     }
-    operator_token(site).await.unwrap_or(own)
+    user
 }
 
 /// Requests a token of the service account [`OPERATOR`]. Returns `None` if the API server gives none.

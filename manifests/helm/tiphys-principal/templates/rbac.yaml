@@ -81,6 +81,15 @@ metadata:
   {{- include "tiphys-principal.clusterMetadata" . | nindent 2 }}
 rules:
   {{- .Files.Get "files/cluster-rules.yaml" | nindent 2 }}
+  # The CAs of the API server's clients. Without this, operators cannot log in with a client certificate.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [extension-apiserver-authentication]
+    verbs: [get]
+  # Checks the permissions of those operators.
+  - apiGroups: [authorization.k8s.io]
+    resources: [subjectaccessreviews]
+    verbs: [create]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

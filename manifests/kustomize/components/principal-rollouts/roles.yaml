@@ -42,6 +42,12 @@ spec:
                   description: Label selector of the Applications, with matchLabels or matchExpressions.
                   type: object
                   x-kubernetes-preserve-unknown-fields: true
+                projects:
+                  description: The AppProjects whose Applications it may select. All if not given.
+                  type: array
+                  minItems: 1
+                  items:
+                    type: string
                 waves:
                   description: A cluster is in the first wave that selects it.
                   type: array

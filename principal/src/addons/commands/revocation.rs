@@ -5,12 +5,11 @@
 use std::sync::Once;
 use std::time::Duration;
 
-use k8s_openapi::api::authorization::v1::{
-    NonResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec,
-};
-use kube::api::PostParams;
-use kube::{Api, Client};
+use kube::Client;
 use tiphys_kube::client::is_forbidden;
+use tiphys_kube::self_review;
+
+use crate::earlier_releases::user_at_runner;
 
 /// How often a permission is reviewed again.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(15);
@@ -42,29 +41,30 @@ impl Grant {
 
 /// Asks the API server about the permissions of other users, with SubjectAccessReviews.
 pub(crate) struct Reviews {
-    api: Api<SubjectAccessReview>,
+    client: Client,
     /// Makes sure that the warning about the principal's own missing permission is logged only once.
     forbidden: Once,
 }
 
 impl Reviews {
     pub(crate) fn new(client: Client) -> Self {
-        Self { api: Api::all(client), forbidden: Once::new() }
+        Self { client, forbidden: Once::new() }
     }
 
-    /// Returns whether a user may use a verb on a non-resource URL. Returns `None` if the API server gives no answer: the
+    /// Returns whether a user, or the account that they have borrowed, may use a verb on a non-resource URL.
+    /// Returns `None` if the API server gives no answer: the
     /// request may fail, and the embedded API server has no such reviews.
     pub(crate) async fn may(&self, user: &str, groups: &[String], verb: &str, url: &str) -> Option<bool> {
-        let attributes = NonResourceAttributes { path: Some(url.to_owned()), verb: Some(verb.to_owned()) };
-        let spec = SubjectAccessReviewSpec {
-            user: Some(user.to_owned()),
-            groups: Some(groups.to_vec()),
-            non_resource_attributes: Some(attributes),
-            ..Default::default()
-        };
-        let review = SubjectAccessReview { spec, ..Default::default() };
-        match self.api.create(&PostParams::default(), &review).await {
-            Ok(review) => return review.status.map(|status| status.allowed),
+        let account = user_at_runner(user, groups);
+        if account != user && self.review(account, groups, verb, url).await? {
+            return Some(true);
+        }
+        self.review(user, groups, verb, url).await
+    }
+
+    async fn review(&self, user: &str, groups: &[String], verb: &str, url: &str) -> Option<bool> {
+        match self_review::may_user(&self.client, user, groups, verb, url).await {
+            Ok(is_allowed) => return is_allowed,
             Err(error) if is_forbidden(&error) => self.forbidden.call_once(|| {
                 tracing::warn!("queued runs outlast their authors' permissions: allow this principal to create subjectaccessreviews");
             }),

@@ -18,6 +18,7 @@ use tiphys_runs::runner::{Caller, Entry, HOST, Start, StartError, Verdict};
 use tiphys_runs::{Outcome, Report, Run, Wait};
 use tiphys_sync::session::features::Feature;
 
+use crate::earlier_releases::user_at_runner;
 use crate::fleet::sessions::{Agent, Unavailable};
 use crate::routing::pauses::PauseStatus;
 use crate::servers::{ForwardedHandler, Principal};
@@ -106,7 +107,8 @@ impl Runner {
         let request = request.header(CONTENT_TYPE, "application/json").body(body);
         let mut request =
             request.map_err(|error| Failure::Answer(StatusCode::BAD_REQUEST, error.to_string()))?;
-        Caller { pause: self.pause(), ..caller }.write(request.headers_mut());
+        let user = user_at_runner(&caller.user, &caller.groups).to_owned();
+        Caller { user, pause: self.pause(), ..caller }.write(request.headers_mut());
         Ok(request)
     }
 
@@ -222,7 +224,7 @@ impl Runner {
     pub(super) async fn cancel(&self, run: &Run, caller: Caller) -> Result<Option<Outcome>, Failure> {
         let path = format!("/runs/{}?command={}", run.id, run.plan.order.command);
         match Self::read::<Entry>(self.call(Method::DELETE, &path, caller, None::<&()>)).await {
-            Ok(entry) if entry.by == run.by => Ok(Some(entry.outcome)),
+            Ok(entry) if entry.by == user_at_runner(&run.by, &run.groups) => Ok(Some(entry.outcome)),
             Ok(_) | Err(Failure::Answer(StatusCode::NOT_FOUND, _)) => Ok(None),
             Err(failure) => Err(failure),
         }

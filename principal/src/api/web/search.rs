@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::{Query, State};
+use axum::{Extension, Json};
 use http::StatusCode;
 use serde::Deserialize;
 use tiphys_admin::applications::{
@@ -18,7 +18,8 @@ use tiphys_model::{AgentName, Object};
 
 use super::applications::{self, has_problem, health_status, overview, revisions, set_of, sync_status};
 use super::reasons;
-use crate::endpoint::Refused;
+use crate::endpoint::access::Credentials;
+use crate::endpoint::{Parts, Refused};
 use crate::servers::Principal;
 
 /// Limit on the groups of Applications that an answer summarises.
@@ -47,11 +48,14 @@ pub(in crate::api) struct Search {
 
 /// Answers with one page of the Applications that match a search, and with a summary of all matches.
 pub(in crate::api) async fn serve(
-    State(principal): State<Arc<Principal>>,
+    State(parts): State<Parts>,
+    Extension(credentials): Extension<Credentials>,
     Query(search): Query<Search>,
 ) -> Result<Json<ApplicationList>, Refused> {
-    let selector =
-        Selector::parse(&search.selector).map_err(|why| Refused(StatusCode::BAD_REQUEST, why.to_string()))?;
+    let own = credentials.own_agents(&parts, &search.selector).await?;
+    let principal = parts.principal;
+    let selector = Selector::parse(own.as_ref().unwrap_or(&search.selector))
+        .map_err(|why| Refused(StatusCode::BAD_REQUEST, why.to_string()))?;
     let searched = Arc::clone(&principal);
     // The search of a large fleet would hold up the other tasks of this thread.
     let listing = tokio::task::spawn_blocking(move || {

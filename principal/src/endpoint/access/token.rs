@@ -19,8 +19,8 @@ use super::{CACHE_TIME, MAX_CACHED, RUN_URL, Refused};
 /// A permission to start a remote command or to read its output is cached only this long. Runs and their output last long, so
 /// they must not begin on a permission that has just been removed. The permission to approve is cached like any other.
 const COMMAND_CACHE_TIME: Duration = Duration::from_secs(1);
-/// Time limit for the API server's answer about a token.
-const API_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for the API server's answer about a user.
+pub(super) const API_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The name and the groups of an authenticated user.
 #[derive(Clone, Default)]
@@ -117,9 +117,13 @@ impl Token {
             // The cache keeps identities, so an empty one stands for an allowed request.
             Ok((is_allowed == Some(true)).then(Identity::default))
         };
-        let time = if url.starts_with(RUN_URL) { COMMAND_CACHE_TIME } else { CACHE_TIME };
-        Ok(self.cache.get_or([&format!("{verb} {url}"), &self.text], time, ask).await?.is_some())
+        Ok(self.cache.get_or([&format!("{verb} {url}"), &self.text], cache_time(url), ask).await?.is_some())
     }
+}
+
+/// Returns for how long a permission on this URL is cached.
+pub(super) fn cache_time(url: &str) -> Duration {
+    if url.starts_with(RUN_URL) { COMMAND_CACHE_TIME } else { CACHE_TIME }
 }
 
 /// Waits for the API server's answer to a review. Returns `None` if the user may not ask for it, or if the API server does not

@@ -90,6 +90,8 @@ struct CachedToken {
     /// The `Authorization` header, or `None` if the plugin gave a certificate instead of a token.
     header: Option<HeaderValue>,
     expires_at: Option<Timestamp>,
+    /// The user with the credentials that the plugin has printed.
+    user: AuthInfo,
 }
 
 impl CachedToken {
@@ -103,6 +105,11 @@ impl PluginToken {
     /// Returns a source of tokens for `user`, or `None` if the user's credentials do not come from a plugin.
     pub fn of(user: &AuthInfo) -> Option<Self> {
         is_used(user).then(|| Self { user: user.clone(), cached: tokio::sync::Mutex::default() })
+    }
+
+    /// Returns the user with the credentials from the last call of [`Self::header`], which may be a certificate.
+    pub async fn credentials(&self) -> Option<AuthInfo> {
+        self.cached.lock().await.as_ref().map(|cached| cached.user.clone())
     }
 
     /// Returns the `Authorization` header with the plugin's token, or `None` if the plugin gives a certificate instead.
@@ -119,8 +126,8 @@ impl PluginToken {
         let mut user = self.user.clone();
         let running = tokio::task::spawn_blocking(move || {
             let expires_at = take_credentials(&mut user)?;
-            let header = user.token.map(|token| bearer_header(token.expose_secret())).transpose()?;
-            Ok::<_, Error>(CachedToken { header, expires_at })
+            let header = user.token.as_ref().map(|token| bearer_header(token.expose_secret())).transpose()?;
+            Ok::<_, Error>(CachedToken { header, expires_at, user })
         });
         let token = running.await.map_err(|error| Error::Plugin(error.to_string()))??;
         let header = token.header.clone();

@@ -41,7 +41,7 @@ impl Operator {
     /// Replaces an error with a generic 403 unless the user may see the fleet. Use this for steps that come before the check
     /// of a permission, because their errors reveal which agents and sessions exist.
     pub(super) async fn screen<T>(&self, answer: Result<T, Refused>) -> Result<T, Refused> {
-        if answer.is_ok() || self.token.may("get", FLEET).await? {
+        if answer.is_ok() || self.user.may("get", FLEET).await? {
             return answer;
         }
         let why = format!(
@@ -104,14 +104,14 @@ impl Operator {
         agent: &str,
     ) -> Result<bool, access::Refused> {
         let url = format!("{}/{command}/{agent}", permission.url);
-        if self.token.may(permission.verb, &url).await? {
+        if self.user.may(permission.verb, &url).await? {
             return Ok(true);
         }
         if permission.verb != READ.verb {
             return Ok(false);
         }
         // `get` allows reading output too, if it comes from a role that names these URLs.
-        Ok(self.token.may("get", &url).await? && !self.token.may("get", ANY_URL).await?)
+        Ok(self.user.may("get", &url).await? && !self.user.may("get", ANY_URL).await?)
     }
 
     /// Fails with 403, and writes an audit entry, unless the user has the permission for the command on each of the agents.

@@ -26,6 +26,7 @@ use super::operator::{READ, START};
 use super::runs::{bad_request, read, start};
 use crate::addons::commands::Runs;
 use crate::addons::commands::runner::{Failure, Runner};
+use crate::earlier_releases::{is_operator_account, user_at_runner};
 use crate::endpoint::access::Operator;
 use crate::endpoint::{Refused, Running};
 
@@ -217,7 +218,9 @@ pub(super) async fn open_terminal(
     let (head, _) = request.into_parts();
     let (command, author) = target.command_and_author(&operator).await?;
     // The runner lets only the author type into a terminal, so the author needs the permission to start the command, too.
-    let permissions = if author == operator.name() { vec![READ, START] } else { vec![READ] };
+    // All who borrow the shared account are one user there.
+    let is_shared = is_operator_account(user_at_runner(operator.name(), &operator.identity.groups));
+    let permissions = if author == operator.name() || is_shared { vec![READ, START] } else { vec![READ] };
     for permission in &permissions {
         operator.require(*permission, &command, vec![&target.agent]).await?;
     }

@@ -22,6 +22,7 @@ use tokio::sync::mpsc;
 use super::operator::{APPROVE, START};
 use crate::addons::commands::Runs;
 use crate::addons::commands::store::{Error, Followed, RunRecord, WriteMode};
+use crate::earlier_releases::user_at_runner;
 use crate::endpoint::access::{Identity, Operator};
 use crate::endpoint::{FLEET, Parts, Refused, Running, streamed};
 
@@ -115,7 +116,7 @@ async fn record(runs: &Runs, id: Id) -> Result<Arc<RunRecord>, Refused> {
 
 /// Fails unless the user may see a run: as its author, as a viewer of the fleet, or with the permission to approve it.
 async fn require_view(operator: &Operator, run: &Run) -> Result<(), Refused> {
-    if run.by == operator.name() || operator.token.may("get", FLEET).await? {
+    if run.by == operator.name() || operator.user.may("get", FLEET).await? {
         return Ok(());
     }
     let may_approve = operator.require(APPROVE, &run.plan.order.command, run.agents.keys().collect()).await;
@@ -161,7 +162,10 @@ pub(super) async fn approve(
 ) -> Result<Json<View>, Refused> {
     let RunRecord { run, .. } = &*record(&runs, id).await?;
     operator.require(APPROVE, &run.plan.order.command, run.agents.keys().collect()).await?;
-    let approve = |run: &mut Run| run.approve(operator.name(), clock::now()).map(|()| WriteMode::IfChanged);
+    // A run that is recorded under the shared account may be this person's own.
+    let account = user_at_runner(operator.name(), &operator.identity.groups);
+    let approver = if run.by == account { account } else { operator.name() };
+    let approve = |run: &mut Run| run.approve(approver, clock::now()).map(|()| WriteMode::IfChanged);
     let approved = runs.store.update(&run.id, approve).await?;
     Ok(Json(runs.view(&approved.run)))
 }
