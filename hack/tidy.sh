@@ -65,6 +65,7 @@ principal_common=(
   endpoint         # the rows, permissions and errors from which features build their routes
   error            # the errors that end the process
   feed             # the records that features publish, and the interface that takes them
+  fleet/admission  # which agent has sent a request, and whether it may connect
   fleet/registry   # which agents exist, and which cluster owns each name
   fleet/sessions   # the sessions of agents, through which every feature reaches them
   lib              # the public names of the crate

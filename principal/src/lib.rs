@@ -53,4 +53,4 @@ pub use proxies::repo_server::RepoServerConfig;
 pub use proxies::resource::{Operator, ProxyConfig};
 pub use routing::clusters::MACHINE;
 pub use servers::Server;
-pub use sync::admission::Mismatch;
+pub use sync::mismatch::Mismatch;

@@ -1,10 +1,10 @@
 //! Synchronisation of Argo CD resources with the agents' clusters.
 
-pub(crate) mod admission;
 pub(crate) mod assembly;
 mod autonomous;
 pub(crate) mod deletion;
 mod inbound;
+pub(crate) mod mismatch;
 mod operations;
 mod outbound;
 mod renderer;

@@ -2,13 +2,14 @@
 
 mod add;
 mod address;
+mod approve;
 mod create;
 mod delete;
 mod move_to;
 mod name;
 pub(super) mod token;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
 use k8s_openapi::api::core::v1::Secret;
@@ -30,7 +31,7 @@ use crate::operator::keys::KeyOptions;
 use crate::operator::selection::{Labels, registered};
 use crate::operator::standby::check_role;
 use crate::operator::write::{self, IfExists};
-use crate::operator::{Consent, DryRun, Site, Targets, refusal, status};
+use crate::operator::{Consent, DryRun, Site, Targets, status};
 use crate::output::{self, Format, Table};
 
 /// The cell of a table for a version that is not known.
@@ -41,7 +42,7 @@ pub(super) enum Verb {
     Add(add::Add),
     /// Register an agent with Argo CD, for `pki issue agent`
     Create(Create),
-    /// List the registered agents with their state and versions
+    /// List the agents with their state and versions
     List {
         /// List only agents whose cluster Secrets match this label selector
         #[arg(long, short, visible_alias = "selector", value_name = "LIST", value_delimiter = ',')]
@@ -81,9 +82,9 @@ pub(super) enum Verb {
         #[arg(long, value_name = "PRINCIPAL")]
         to: String,
     },
-    /// Admit a refused agent whose cluster was rebuilt or has moved here
+    /// Admit a refused agent that was removed, rebuilt or has moved here
     #[command(
-        after_help = "You need get and update on the ConfigMaps tiphys-agents-*, and get on tiphys-clusters."
+        after_help = "You need get and update on the ConfigMaps tiphys-agents-*, and get on tiphys-clusters. For a removed agent, you also need get and patch on argocd-agent-tls-blocklist."
     )]
     Approve {
         /// Name of the agent
@@ -151,7 +152,7 @@ pub(super) async fn run(program: Program, given: &ArgMatches, targets: &Targets)
     match verb {
         Verb::Add(options) => add::run(&site, targets, options).await,
         Verb::Create(options) => create(&site, options).await,
-        Verb::Approve { name, consent, dry_run } => approve(&site, &name, consent, dry_run).await,
+        Verb::Approve { name, consent, dry_run } => approve::run(&site, &name, consent, dry_run).await,
         Verb::List { label, output } => {
             let selector = list_selector(program, &site, targets, label).await?;
             list(program, &site, &selector, output).await
@@ -162,16 +163,6 @@ pub(super) async fn run(program: Program, given: &ArgMatches, targets: &Targets)
         Verb::Move { name, to } => move_to::run(&site, &name, &to).await,
         Verb::Delete(options) => delete::run(&site, options).await,
     }
-}
-
-/// Admits the agent `name`, which the principal refuses because its cluster was rebuilt or has moved, after the user has
-/// consented. Fails if the registry has no refusal for it that an approval can lift. A dry run neither asks nor writes.
-async fn approve(site: &Site, name: &AgentName, consent: Consent, dry_run: DryRun) -> Result<(), Failure> {
-    let found = refusal::find(site, name).await.or_fail("cannot read the registry of agents")?;
-    let found = found.or_fail(format!("agent {name} waits for no approval")).remedy(
-        "if the agent of the former cluster still runs, stop it; `tiphys status` then shows the new one as refused",
-    )?;
-    refusal::approve(site, name, found, consent, dry_run.dry_run).await
 }
 
 impl IssueOptions {
@@ -220,7 +211,12 @@ async fn list_selector(
 
 /// Prints the registered agents that match `selector`. Without `--output`, argocd-agentctl prints only their names.
 async fn list(program: Program, site: &Site, selector: &str, output: Option<Format>) -> Result<(), Failure> {
-    let summaries = registered(site, selector).await?;
+    let mut summaries = registered(site, selector).await?;
+    let is_only_names = output.is_none() && program == Program::ArgocdAgentctl;
+    let rows = if is_only_names { Vec::new() } else { status::rows(site).await };
+    if selector.is_empty() {
+        add_unregistered(&mut summaries, &rows);
+    }
     let format = output.unwrap_or(Format::Table);
     if summaries.is_empty() {
         if !format.is_table() {
@@ -234,10 +230,17 @@ async fn list(program: Program, site: &Site, selector: &str, output: Option<Form
             site.namespace
         ));
     }
-    if output.is_none() && program == Program::ArgocdAgentctl {
+    if is_only_names {
         return summaries.iter().try_for_each(|agent| output::line(&output::visible(&agent.name)));
     }
-    print_with_states(site, &summaries, format).await
+    print_with_states(&summaries, &rows, format)
+}
+
+/// Adds the agents that the principals list, and that have no cluster Secret.
+fn add_unregistered(summaries: &mut Vec<Summary>, rows: &[status::Row]) {
+    let registered: BTreeSet<String> = summaries.iter().map(|summary| summary.name.clone()).collect();
+    let others = rows.iter().filter(|row| !registered.contains(&row.agent));
+    summaries.extend(others.map(|row| Summary { name: row.agent.clone(), ..Summary::default() }));
 }
 
 /// One agent in the output of `agent list`: the facts of its cluster Secret, and those that the principals report.
@@ -249,18 +252,33 @@ struct ListedAgent<'a> {
     state: &'a str,
     /// The address of the principal that the agent is connected to, if several principals run.
     principal: Option<&'a str>,
+    /// Why the agent is refused, with the remedy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    refusal: Option<&'a str>,
     versions: Versions,
 }
 
 impl<'a> ListedAgent<'a> {
     fn new(secret: &'a Summary, row: Option<&'a status::Row>) -> Self {
         let Some(row) = row else {
-            return Self { secret, state: "unknown", principal: None, versions: Versions::default() };
+            return Self {
+                secret,
+                state: "unknown",
+                principal: None,
+                refusal: None,
+                versions: Versions::default(),
+            };
         };
         let known = |cell: &str| if cell == NO_VERSION { String::new() } else { cell.to_owned() };
         let [agent, argocd, kubernetes] = row.version_cells().map(known);
         let versions = Versions { agent, argocd, kubernetes };
-        Self { secret, state: row.shown_state(), principal: row.principal.as_deref(), versions }
+        Self {
+            secret,
+            state: row.shown_state(),
+            principal: row.principal.as_deref(),
+            refusal: row.refusal.as_deref(),
+            versions,
+        }
     }
 
     /// Returns the versions of the agent, of Argo CD and of Kubernetes for a table.
@@ -273,27 +291,40 @@ impl<'a> ListedAgent<'a> {
 
 /// Prints agents, each with the state and the versions that the principals report for it. If no principal answers, the states are
 /// `unknown`, which is no failure.
-async fn print_with_states(site: &Site, summaries: &[Summary], format: Format) -> Result<(), Failure> {
-    let rows = status::rows(site).await;
+fn print_with_states(summaries: &[Summary], rows: &[status::Row], format: Format) -> Result<(), Failure> {
     let by_name: BTreeMap<_, _> = rows.iter().map(|row| (row.agent.as_str(), row)).collect();
     let agents: Vec<ListedAgent<'_>> = summaries
         .iter()
         .map(|secret| ListedAgent::new(secret, by_name.get(secret.name.as_str()).copied()))
         .collect();
-    // On a terminal, the URL would leave no room for the state. Output for scripts keeps the URL's column.
+    print_table(&agents, format)?;
+    if !format.is_table() {
+        return Ok(());
+    }
+    for agent in &agents {
+        if let Some(refusal) = agent.refusal {
+            output::say(&format!("{} is refused: {}", agent.secret.name, output::visible(refusal)));
+        }
+    }
+    Ok(())
+}
+
+fn print_table(agents: &[ListedAgent<'_>], format: Format) -> Result<(), Failure> {
+    // On a terminal, the URL would leave no room for the state, and people would take the expiry of Argo CD's certificate for
+    // that of the agent's. Output for scripts keeps both columns.
     if format == Format::Table && output::is_interactive() {
-        let header = ["AGENT", "STATE", "NOT AFTER", "VERSION", "ARGO CD", "KUBERNETES"];
-        return format.print_rows(&agents, header, |agent| {
+        let header = ["AGENT", "STATE", "VERSION", "ARGO CD", "KUBERNETES"];
+        return format.print_rows(agents, header, |agent| {
             let [version, argocd, kubernetes] = agent.version_cells();
             let secret = agent.secret;
-            [secret.name.as_str(), agent.state, &secret.not_valid_after, version, argocd, kubernetes]
+            [secret.name.as_str(), agent.state, version, argocd, kubernetes]
         });
     }
     #[rustfmt::skip]
     let header = [
         "AGENT", "SERVER", "NOT AFTER", "STATE", "PRINCIPAL", "ROLE", "CAPABILITIES", "VERSION", "ARGO CD", "KUBERNETES",
     ];
-    format.print_rows(&agents, header, |agent| {
+    format.print_rows(agents, header, |agent| {
         let [version, argocd, kubernetes] = agent.version_cells();
         let secret = agent.secret;
         [

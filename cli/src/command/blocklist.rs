@@ -1,26 +1,26 @@
-//! `blocklist`: revokes single certificates, or all certificates of an agent.
+//! `blocklist`: revokes certificates and CAs, and blocks agents.
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::Value;
 use tiphys_admin::agent_registry;
-use tiphys_core::process::clock;
 use tiphys_core::security::blocklist::Revoked;
 use tiphys_core::security::pki::Certificate;
 use tiphys_kube::cluster_secret::{self, Cluster};
+use tiphys_kube::credentials::pem_bundle;
 use tiphys_model::AgentName;
 
 use crate::failure::{Failure, OrFail as _, Remedy as _};
-use crate::operator::blocklist::{add, keys, patch, read};
+use crate::operator::blocklist::{add, keys, of_agent, patch, read};
 use crate::operator::selection::registered;
 use crate::operator::standby::check_role;
-use crate::operator::{DryRun, Site, Targets, write};
+use crate::operator::{DryRun, Site, Targets, names, write};
 use crate::output::{self, Format, Output};
 
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
-  # block all certificates that the agent has had until now
+  # block the agent, however it logs in
   tiphys blocklist tls add --agent edge-1 --reason 'disk stolen'
   # block this certificate, and those renewed from it
   tiphys blocklist tls add --file lost.crt
@@ -44,8 +44,8 @@ pub(super) enum Tls {
         /// Reason, shown in the list
         #[arg(long, value_name = "TEXT", default_value = "")]
         reason: String,
-        /// Block the agent even if neither Argo CD nor a principal knows its name
-        #[arg(long, short, requires = "agent-entry")]
+        /// Block even an agent that nobody knows, or a CA that the principal uses
+        #[arg(long, short)]
         force: bool,
         #[command(flatten)]
         dry_run: DryRun,
@@ -67,11 +67,11 @@ pub(super) struct Which {
     /// SHA-256 fingerprint of the certificate: 64 hexadecimal digits, with or without colons. Also an entry of the list
     #[arg(value_name = "FINGERPRINT")]
     fingerprint: Option<String>,
-    /// PEM file with the certificate. An agent's certificates that were renewed from the same one are included
+    /// PEM file with the certificate. Includes its renewals if it is an agent's, and all certificates below it if it is a CA's
     #[arg(long, value_name = "FILE")]
     file: Option<std::path::PathBuf>,
     // Has the id of the global flag --agent (an entry of the local configuration) and replaces it here.
-    /// Every certificate issued to this agent so far. It can join again
+    /// The agent's name, until you add or approve it again, and every certificate issued to it so far
     #[arg(long = "agent", id = "agent-entry", value_name = "NAME")]
     agent: Option<String>,
 }
@@ -92,6 +92,9 @@ pub(super) async fn run(Verb::Tls(verb): Verb, targets: &Targets) -> Result<(), 
             if !force && let Some(agent) = &which.agent {
                 refuse_unknown(agent, &site).await?;
             }
+            if !force && which.agent.is_none() {
+                refuse_ca_in_use(&revoked, &site).await?;
+            }
             for entry in &revoked {
                 add(entry, &reason, &site, dry_run).await?;
             }
@@ -102,7 +105,7 @@ pub(super) async fn run(Verb::Tls(verb): Verb, targets: &Targets) -> Result<(), 
             let revoked = which.revoked()?;
             // An agent's entries match whatever the time at which they were added.
             let is_meant = |entry: &Revoked| match (entry, &which.agent) {
-                (Revoked::Agent(agent, _), Some(wanted)) => agent.as_str() == wanted,
+                (Revoked::Agent(agent, _) | Revoked::Name(agent), Some(wanted)) => agent.as_str() == wanted,
                 _ => revoked.contains(entry),
             };
             remove(is_meant, &active_site(targets).await?, dry_run).await
@@ -120,7 +123,7 @@ async fn active_site(targets: &Targets) -> Result<Site, Failure> {
 }
 
 impl Which {
-    /// Returns the blocklist entries that the command line names, without reading the blocklist. `--agent` gives one for all
+    /// Returns the blocklist entries that the command line names, without reading the blocklist. `--agent` gives the name and all
     /// certificates that the agent has got until now, and a fingerprint just that one. `--file` gives the certificate and, if
     /// Tiphys has issued it for an agent, its renewals and that agent's earlier ones.
     fn revoked(&self) -> Result<Vec<Revoked>, Failure> {
@@ -128,7 +131,7 @@ impl Which {
             let agent = AgentName::new(agent.as_str());
             let agent =
                 agent.map_err(|error| Failure::usage(error.to_string()).remedy("see `agent list`"))?;
-            return Ok(vec![Revoked::agent_until(agent, clock::now())]);
+            return Ok(of_agent(&agent));
         }
         if let Some(path) = &self.file {
             let pem = std::fs::read(path).or_fail(format!("cannot read {}", path.display()))?;
@@ -158,7 +161,7 @@ async fn refuse_unknown(agent: &str, site: &Site) -> Result<(), Failure> {
     let has_connected = match AgentName::new(agent) {
         Ok(name) => agent_registry::read(&site.api(), &name)
             .await
-            .map(|entry| entry.accepted || entry.refused.is_some()),
+            .map(|entry| entry.accepted || entry.registered || entry.refused.is_some()),
         Err(_) => Ok(false),
     };
     // People may block agents without the permission to read Secrets.
@@ -170,6 +173,21 @@ async fn refuse_unknown(agent: &str, site: &Site) -> Result<(), Failure> {
     }
     Err(Failure::new(format!("no agent {agent} is known, so nothing was blocked"))
         .remedy("look for its name in `agent list`, or block this one all the same with --force"))
+}
+
+/// Refuses a CA of the principal's own Secret, because a wrong file would disconnect the whole fleet.
+async fn refuse_ca_in_use(revoked: &[Revoked], site: &Site) -> Result<(), Failure> {
+    // People may block certificates without the permission to read Secrets.
+    let Ok(Some(secret)) = write::read(site, names::CA).await else { return Ok(()) };
+    let bundle = pem_bundle(&secret.data.unwrap_or_default(), &["ca.crt", "tls.crt"]).unwrap_or_default();
+    let in_use = Certificate::all_from_pem(&bundle).unwrap_or_default();
+    let is_meant =
+        |ca: &&Certificate| ca.is_ca && Revoked::family_of(ca).iter().any(|entry| revoked.contains(entry));
+    let Some(ca) = in_use.iter().find(is_meant) else { return Ok(()) };
+    Err(Failure::new(format!("{:?} is a CA in Secret {}, so nothing was blocked", ca.subject, names::CA))
+        .remedy(
+            "replace the CA first, or give --force to lock out all agents and people that it has signed for",
+        ))
 }
 
 /// Warns if blocking an agent also blocks the certificate with which Argo CD reaches that agent's cluster. This happens

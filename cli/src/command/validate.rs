@@ -2,6 +2,7 @@
 //!
 //! `gather` first reads everything from the clusters; then pure functions check it.
 
+mod admission;
 mod argocd_settings;
 pub(super) mod check;
 mod clusters;

@@ -88,6 +88,7 @@ impl SiteSettings {
         let mut options = vec![
             ("auth", "mtls:subject:CN=([^,]+)".to_owned()),
             ("allowed-namespaces", "*".to_owned()),
+            ("require-registration", "true".to_owned()),
             ("listen-host", Ipv4Addr::LOCALHOST.to_string()),
             ("listen-port", ports.agents.address.port().to_string()),
             ("resource-proxy-listen-port", ports.proxy.address.port().to_string()),

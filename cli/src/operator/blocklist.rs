@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
+use tiphys_core::process::clock;
 use tiphys_core::security::blocklist::Revoked;
+use tiphys_model::AgentName;
 
 use super::names;
 use super::site::Site;
@@ -38,6 +40,32 @@ fn unwritten(site: &Site) -> String {
 pub(crate) fn keys(entries: &BTreeMap<String, String>, is_meant: impl Fn(&Revoked) -> bool) -> Vec<&str> {
     let keys = entries.keys().map(String::as_str);
     keys.filter(|key| Revoked::parse(key).as_ref().is_some_and(&is_meant)).collect()
+}
+
+/// Returns the entries that keep an agent out. Its certificates stay revoked when its name is admitted again.
+pub(crate) fn of_agent(agent: &AgentName) -> Vec<Revoked> {
+    vec![Revoked::Name(agent.clone()), Revoked::agent_until(agent.clone(), clock::now())]
+}
+
+/// Returns true if the blocklist has this name.
+pub(crate) async fn is_removed(site: &Site, agent: &AgentName) -> Result<bool, Failure> {
+    Ok(read(site)
+        .await?
+        .is_some_and(|entries| entries.contains_key(&Revoked::Name(agent.clone()).to_string())))
+}
+
+/// Takes a name off the blocklist, if it is there. Each command that adds an agent calls this.
+pub(crate) async fn admit_name(site: &Site, agent: &AgentName, dry_run: DryRun) -> Result<(), Failure> {
+    // People may add agents without the permission to read the list. The principal's refusal names the remedy then.
+    if !is_removed(site, agent).await.unwrap_or(false) {
+        return Ok(());
+    }
+    patch(site, json!({Revoked::Name(agent.clone()).to_string(): null}), dry_run).await?;
+    let verb = if dry_run.dry_run { "would admit" } else { "admitted" };
+    output::finish(&format!(
+        "{verb} the removed name {agent} again; its certificates from before stay revoked, but a password or an issuer that \
+         the former cluster still has can let that back in"
+    ))
 }
 
 /// Adds an entry to the blocklist, creates the ConfigMap if it is missing, and tells the user. If the entry exists, only its

@@ -17,7 +17,7 @@ use tiphys_model::AgentName;
 
 use super::agent_states::agents_if_known;
 use super::site::Site;
-use super::write;
+use super::{DryRun, blocklist, write};
 use crate::failure::{OrFail as _, Remedy as _};
 use crate::output;
 use crate::output::failure::Failure;
@@ -40,6 +40,7 @@ pub(crate) async fn issue(
     let name = join_secret::name(&token.id);
     let stored = store(&site.api(), &name, &token, expires, labels, dry_run).await;
     stored.or_fail(format!("cannot write the token into Secret {}/{name}", site.namespace))?;
+    blocklist::admit_name(site, agent, DryRun { dry_run }).await?;
     Ok((token, expires))
 }
 

@@ -52,6 +52,13 @@ pub(crate) async fn approve(
         | RefusalReason::OtherMode
         | RefusalReason::OtherNamespace
         | RefusalReason::UnknownGlobalProjects
+        | RefusalReason::Removed
+        | RefusalReason::SecretGone
+        | RefusalReason::NotRegistered
+        | RefusalReason::OperatorCertificate
+        | RefusalReason::CertificateExpired
+        | RefusalReason::CertificateRevoked
+        | RefusalReason::PasswordWithdrawn
         | RefusalReason::Unknown => {
             return Err(Failure::new(format!("this command cannot let agent {agent} in"))
                 .remedy("use the tiphys of the principal's version"));

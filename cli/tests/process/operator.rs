@@ -492,30 +492,29 @@ async fn refusals_beside_handmade_secrets_have_true_reasons() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn agent_with_password_is_deleted_only_by_force() {
+async fn each_command_that_adds_an_agent_admits_its_name() {
     let operator = operator().await;
     operator.does("pki init").await;
-    operator.does("agent create edge-1").await;
-    let (labels, args) = (json!({"app": "principal"}), ["principal", "--auth=userpass:/only/in/the/pod"]);
-    let container = json!({"name": "principal", "image": "tiphys", "args": args});
-    let deployment = json!({
-        "metadata": {"name": "argocd-agent-principal"},
-        "spec": {
-            "selector": {"matchLabels": labels},
-            "template": {"metadata": {"labels": labels}, "spec": {"containers": [container]}},
-        },
-    });
-    let deployments: Api<Deployment> = Api::namespaced(operator.control.client.clone(), "argocd");
-    deployments.create(&PostParams::default(), &serde_json::from_value(deployment).unwrap()).await.unwrap();
-    let before = operator.kept().await;
-    let refused = operator.run("agent delete edge-1 --yes").await;
-    assert!(
-        refused.code == Some(1) && refused.stderr.contains("logs in without a certificate"),
-        "{}",
-        refused.stderr
-    );
-    assert_eq!(operator.kept().await, before);
-    operator.does("agent delete edge-1 --yes --force").await;
+    for line in ["agent create edge-1", "agent token create edge-1", "agent approve edge-1 --yes"] {
+        operator.does("blocklist tls add --agent edge-1 --force").await;
+        operator.does(&format!("{line} --dry-run")).await;
+        assert!(operator.does("blocklist tls list").await.stdout.contains("edge-1.removed"), "{line}");
+        operator.does(line).await;
+        let list = operator.does("blocklist tls list").await.stdout;
+        assert!(!list.contains("edge-1.removed") && list.contains("edge-1.2"), "{line}: {list}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ca_in_use_is_blocked_only_by_force() {
+    let operator = operator().await;
+    operator.does("pki init").await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, operator.does("pki dump --cert").await.stdout).unwrap();
+    let line = format!("blocklist tls add --file {}", file.path().display());
+    assert!(operator.run(&line).await.stderr.contains("nothing was blocked"));
+    operator.does(&format!("{line} --force")).await;
+    assert!(operator.does("blocklist tls list").await.stdout.contains("ca-key."));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -187,7 +187,7 @@ pub(crate) async fn stage() -> Stage {
     let folder = temporary.path().to_owned();
     let (control, edge) = (cluster(&folder, "control").await, cluster(&folder, "edge").await);
     control.create_namespace("edge-1").await;
-    let ca = Ca::generate("test", clock::now(), DAY).unwrap();
+    let ca = Ca::generate("test", clock::now(), 400 * DAY).unwrap();
     let server = ca.issue_server(&["localhost", "127.0.0.1"], clock::now(), DAY).unwrap();
     for name in ["argocd-agent-principal-tls", "argocd-agent-resource-proxy-tls"] {
         control.create_pair(name, &server).await;

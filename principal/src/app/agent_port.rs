@@ -29,13 +29,14 @@ use crate::app::event_stream::EventStreamService;
 use crate::app::site_login::{MAX_LOGIN, SiteLogin};
 use crate::app::version::VersionService;
 use crate::delivery::pause::service::ControlService;
+use crate::fleet::admission::authenticator::Authenticator;
+use crate::fleet::admission::{Admission, AdmissionConfig};
 use crate::fleet::onboarding::cluster_certificates::ClusterCertificates;
 use crate::fleet::onboarding::login::AuthService;
 use crate::fleet::onboarding::metrics::OnboardingMetrics;
 use crate::fleet::onboarding::registration::{Registration, RegistrationConfig};
 use crate::fleet::onboarding::{Enrolment, EnrolmentConfig, Onboarding, OnboardingServices};
 use crate::fleet::registry::AgentRegistry;
-use crate::fleet::sessions::authenticator::Authenticator;
 use crate::ha::standby::SharedSite;
 use crate::options::Connections;
 use crate::proxies::repo_server::service::ManifestService;
@@ -54,6 +55,7 @@ pub struct AgentPort {
     pub tls: Option<ServerTls>,
     pub connections: Connections,
     pub auth: AuthRule,
+    pub admission: AdmissionConfig,
     /// Users and passwords for the authentication method `userpass`.
     pub passwords: Option<Passwords>,
     /// The verifier of agents' JWT-SVIDs, for the authentication method `spiffe-jwt`.
@@ -75,12 +77,22 @@ impl AgentPort {
             tls: None,
             connections: Connections::default(),
             auth,
+            admission: AdmissionConfig::default(),
             passwords: None,
             svids: None,
             client_cert_subject_match: false,
             registration: None,
             enrolment: None,
         }
+    }
+
+    /// `registry` is `None` on a standby.
+    pub(super) fn admission(&self, registry: Option<&Arc<AgentRegistry>>) -> Arc<Admission> {
+        Arc::new(Admission {
+            config: self.admission.clone(),
+            passwords: self.passwords.clone(),
+            registry: registry.cloned(),
+        })
     }
 
     /// Takes the settings for registration and enrolment out of this configuration, and returns the component that
@@ -97,13 +109,13 @@ impl AgentPort {
             .registration
             .take()
             .map(|config| Arc::new(Registration { issuer: principal.issuer.clone(), config }));
-        let blocklist = self.tls.as_ref().map(|tls| tls.blocklist().clone()).unwrap_or_default();
+        let admission = self.admission(Some(&registry));
         let enrolment = self.enrolment.take().map(|config| {
             let namespace = principal.namespace.clone();
             Enrolment::new(
                 config,
                 self.auth.clone(),
-                blocklist,
+                admission,
                 metrics,
                 registration.clone(),
                 registry,
@@ -130,7 +142,18 @@ impl AgentPort {
         let stop = &principal.stop;
         let limit = control_plane.max_message_size;
         let tasks = control_plane.tasks.clone();
+        let admission = self.admission(Some(&control_plane.registry));
+        let reviewing = Arc::clone(&admission).keep_reviewing(
+            Arc::clone(&principal.agents),
+            self.tls.clone(),
+            self.auth.clone(),
+        );
+        let stopped = stop.clone();
+        tasks.spawn(async move {
+            stopped.run_until_cancelled(reviewing).await;
+        });
         let authenticator = Authenticator {
+            admission,
             issuer: principal.issuer.clone(),
             rule: self.auth,
             match_subject: self.client_cert_subject_match,

@@ -38,8 +38,8 @@ use crate::routing::mapping::Mapping;
 use crate::routing::renderer::Renderer;
 use crate::routing::used_urls::UsedUrls;
 use crate::servers::{BoundServer, Principal};
-use crate::sync::admission::Admission;
 use crate::sync::assembly::Synchronization;
+use crate::sync::mismatch::MismatchCheck;
 use crate::sync::spec::inventory::Inventory;
 use crate::{ControlPlane, ControlPlaneConfig, Error};
 
@@ -48,7 +48,7 @@ pub(crate) struct Assembly {
     pub(crate) components: Components,
     pub(crate) inventory: Arc<Inventory>,
     pub(crate) registry: Arc<AgentRegistry>,
-    pub(crate) admission: Admission,
+    pub(crate) mismatch_check: MismatchCheck,
     pub(crate) pauses: Arc<PauseController>,
     pub(crate) rollouts: Arc<Rollouts>,
     pub(crate) topology: Arc<Topology>,
@@ -155,7 +155,15 @@ pub(super) fn assemble(
         ));
     }
     let components = Components::new(list);
-    Assembly { components, inventory, registry, admission: sync.admission, pauses, rollouts, topology }
+    Assembly {
+        components,
+        inventory,
+        registry,
+        mismatch_check: sync.mismatch_check,
+        pauses,
+        rollouts,
+        topology,
+    }
 }
 
 /// Creates the components that belong to the principal's ports: the search for other principals, remote commands, each

@@ -41,7 +41,7 @@ use crate::metrics::{self, Metrics};
 use crate::options::SyncSettings;
 use crate::proxies::repo_server::RepoServerConfig;
 use crate::proxies::repo_server::metrics::register_unrendered_parents;
-use crate::sync::admission::{Admission, Mismatch};
+use crate::sync::mismatch::{Mismatch, MismatchCheck};
 use crate::sync::spec::inventory::Inventory;
 
 /// The number of messages that are buffered between a session's pump and its connection. It is small, because a newer
@@ -104,7 +104,7 @@ pub struct ControlPlane {
     pub(super) inventory: Arc<Inventory>,
     pub(super) pauses: Arc<PauseController>,
     pub(super) registry: Arc<AgentRegistry>,
-    admission: Admission,
+    mismatch_check: MismatchCheck,
     pub(super) application_versions: ApplicationVersions,
     /// Whether clusters get the application controller's part of `argocd-cm`.
     syncs_settings: bool,
@@ -148,7 +148,7 @@ impl ControlPlane {
             source: Box::new(source),
         })?;
 
-        let Assembly { components, inventory, registry, admission, pauses, rollouts, topology } =
+        let Assembly { components, inventory, registry, mismatch_check, pauses, rollouts, topology } =
             assemble(&config, principal_uid, &agents, &metrics, feature_metrics, &tasks);
         let listed = Arc::clone(&pauses);
         metrics::register_roster(&config.registry, move || listed.roster())?;
@@ -182,7 +182,7 @@ impl ControlPlane {
             inventory,
             pauses,
             registry,
-            admission,
+            mismatch_check,
             application_versions: ApplicationVersions::default(),
             syncs_settings: config.sync.controller_settings,
             slow_lanes: SlowLanes::default(),
@@ -208,7 +208,7 @@ impl ControlPlane {
         subject: &Subject,
         claims: Option<&ClusterClaims>,
     ) -> Result<(), Mismatch> {
-        self.admission.check_cluster(subject, claims)
+        self.mismatch_check.check_cluster(subject, claims)
     }
 
     /// Returns the agents that are connected here, each with its mode and the number of its session.
@@ -242,7 +242,7 @@ impl ControlPlane {
         claims: Option<&ClusterClaims>,
         incoming: impl Stream<Item = Result<WireEvent, tonic::Status>> + Send + 'static,
     ) -> Result<mpsc::Receiver<WireEvent>, Mismatch> {
-        self.admission.admit(subject, claims)?;
+        self.mismatch_check.admit(subject, claims)?;
         let mut offered = offered;
         if !self.syncs_settings {
             offered = offered.map(|features| features.without(Feature::Settings));

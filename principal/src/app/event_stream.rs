@@ -15,9 +15,9 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::app::control_plane::ControlPlane;
 use crate::app::site_login::refusal;
+use crate::fleet::admission::authenticator::Authenticator;
 use crate::fleet::onboarding::registration::Registration;
 use crate::fleet::sessions::Login;
-use crate::fleet::sessions::authenticator::Authenticator;
 use crate::ha::standby::SharedSite;
 
 pub(crate) struct EventStreamService {
@@ -37,7 +37,7 @@ impl EventStreamService {
     fn read_claims(&self, metadata: &MetadataMap) -> Option<ClusterClaims> {
         let text = metadata.get(cluster_claims::METADATA_KEY)?.to_str().ok()?;
         let mut claims = ClusterClaims::parse(text)?;
-        // Admission refuses a cluster that has copies from another control plane. With two sites, it may have copies
+        // `MismatchCheck` refuses a cluster that has copies from another control plane. With two sites, it may have copies
         // from either of them, so the list is cleared if it names one of the two.
         if let Some(site) = &self.site
             && site.control_planes().iter().any(|uid| claims.control_planes.contains_key(uid))
@@ -84,7 +84,7 @@ impl EventStream for EventStreamService {
     ///
     /// The agent is refused if this site is on standby, the agent is being moved to another principal, another process
     /// of the agent has taken its place, this principal cannot catch up with the changes that the agent knows, or
-    /// admission fails.
+    /// it does not fit this control plane.
     async fn subscribe(
         &self,
         request: Request<Streaming<Event>>,
@@ -121,20 +121,27 @@ impl EventStream for EventStreamService {
                 return Err(replaced());
             }
         }
+        let peer = request.extensions().get::<Peer>().cloned().unwrap_or_default();
         // An agent that claims a version has reused its token and skipped the login, so the login's work is done here.
         if let Some(version) = claims.as_ref().and_then(|claims| claims.version.as_deref()) {
             if let Some(registration) = &self.registration {
                 registration.admit(&subject.agent, &self.authenticator).await?;
             }
-            let peer = request.extensions().get::<Peer>().cloned().unwrap_or_default();
             self.control_plane.agents.record_login(&subject.agent, Login::new(version, &peer));
         }
 
         self.control_plane.catch_up(&subject, claims.as_ref()).await?;
+        let registry = &self.control_plane.registry;
+        let cluster = claims.as_ref().and_then(|claims| claims.cluster.as_deref());
+        let is_successor =
+            cluster.is_some_and(|cluster| registry.entry(&subject.agent).is_replaced_by(cluster));
         let mut messages = self
             .control_plane
             .connect(&subject, features.clone(), claims.as_ref(), request.into_inner())
             .map_err(|mismatch| refuse(Code::FailedPrecondition, mismatch.to_string()))?;
+        if is_successor && let Some(certificate) = &peer.certificate {
+            registry.revoke_predecessors(&subject.agent, certificate);
+        }
 
         let events =
             futures::stream::poll_fn(move |context| messages.poll_recv(context).map(|next| next.map(Ok)));

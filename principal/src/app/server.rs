@@ -178,7 +178,7 @@ pub async fn bind(mut config: Config) -> Result<Bound, Error> {
     in_use.push(("cluster-secrets", Box::new(move || clusters.validity())));
     register_certificate_expiry(registry, in_use)?;
 
-    let blocklist = config.agents.tls.as_ref().map(|tls| tls.blocklist().clone()).unwrap_or_default();
+    let blocklist = config.agents.admission.blocklist.clone();
     let agents = Arc::new(Agents::new(config.traces.clone(), config.recorder.clone(), blocklist));
     let ready = watch::Sender::new(false);
     let handle = Handle {

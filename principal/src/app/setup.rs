@@ -27,6 +27,7 @@ use tiphys_sync::session::spans;
 use tokio_util::sync::CancellationToken;
 
 use super::remembered_site::remembered_site;
+use crate::fleet::admission::AdmissionConfig;
 use crate::fleet::sessions::blocklist;
 use crate::ha::replicas;
 use crate::ha::standby::{OtherSiteAddress, OtherSiteTls, Site, SiteConfig};
@@ -184,7 +185,8 @@ pub async fn prepare(
     };
 
     // The other ports.
-    let operators = Access::kubernetes(server.clone()).or_without_login(settings.without_login);
+    let kubernetes = Access::kubernetes(server).with_certificates(client.clone());
+    let operators = kubernetes.clone().or_without_login(settings.without_login);
     let mut servers: Vec<Box<dyn Server>> = Vec::new();
     if let Some(proxy) = &settings.proxy {
         servers.extend(problems.ok_or_record(resource_proxy(&listeners, proxy).await));
@@ -193,7 +195,7 @@ pub async fn prepare(
         servers.extend(problems.ok_or_record(redis_proxy(proxy, view.redis.clone(), &listeners).await));
     }
     if let Some(web) = &settings.web {
-        servers.extend(problems.ok_or_record(web_page(&listeners, settings, web, server).await));
+        servers.extend(problems.ok_or_record(web_page(&listeners, settings, web, kubernetes).await));
     }
     if let Some(listen) = &settings.peers {
         servers.extend(problems.ok_or_record(peers(listen, client.clone())));
@@ -240,6 +242,7 @@ pub async fn prepare(
             tls,
             connections: settings.connections.clone(),
             auth: settings.authentication.clone(),
+            admission: admission(settings, listeners.blocklist),
             passwords,
             svids,
             client_cert_subject_match: settings.match_certificate_subject,
@@ -254,6 +257,15 @@ pub async fn prepare(
         operators,
         runs_namespace: settings.web.as_ref().and_then(|web| web.runs_namespace.clone()),
     })
+}
+
+fn admission(settings: &Settings, blocklist: Blocklist) -> AdmissionConfig {
+    let operators = settings.proxy.iter().flat_map(|proxy| &proxy.operators);
+    AdmissionConfig {
+        blocklist,
+        requires_registration: settings.onboarding.requires_registration,
+        operators: operators.map(|operator| operator.name.clone()).collect(),
+    }
 }
 
 /// Returns the configuration for failover: this site's preferred role, and how it reaches and verifies the other site.
@@ -295,13 +307,13 @@ async fn web_page(
     listeners: &ServerTlsLoader<'_>,
     settings: &Settings,
     web: &WebSettings,
-    server: kube::Config,
+    kubernetes: Access,
 ) -> Result<Box<dyn Server>, Problem> {
     let listen = address(&web.listen, LISTEN_WEB)?;
     let access = match &web.viewers {
         Viewers::Everybody => Access::everybody(),
-        Viewers::Kubernetes => Access::kubernetes(server),
-        Viewers::Local => Access::kubernetes(server).or_without_login(match settings.without_login {
+        Viewers::Kubernetes => kubernetes,
+        Viewers::Local => kubernetes.or_without_login(match settings.without_login {
             WithoutLogin::SameHost | WithoutLogin::Reads => WithoutLogin::Reads,
             WithoutLogin::Nothing | WithoutLogin::SameHostReads | WithoutLogin::OnlyReads => {
                 WithoutLogin::OnlyReads

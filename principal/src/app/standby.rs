@@ -20,8 +20,8 @@ use tonic::service::Routes;
 
 use super::agent_port::WEBSOCKET_QUEUE;
 use super::site_login::SiteLogin;
+use crate::fleet::admission::authenticator::Authenticator;
 use crate::fleet::onboarding::login::AuthService;
-use crate::fleet::sessions::authenticator::Authenticator;
 use crate::ha::standby::SharedSite;
 use crate::ha::standby::routes::SiteParts;
 use crate::metrics::Metrics;
@@ -113,6 +113,7 @@ fn serve(
         authenticator: Authenticator {
             issuer: config.issuer.clone(),
             rule: port.auth.clone(),
+            admission: port.admission(None),
             match_subject: port.client_cert_subject_match,
             refusals: refusals.map_err(MetricsError::from)?,
         },

@@ -4,7 +4,7 @@ use tiphys_proto::version::version_server::Version;
 use tiphys_proto::version::{VersionRequest, VersionResponse};
 use tonic::{Request, Response, Status};
 
-use crate::fleet::sessions::authenticator::Authenticator;
+use crate::fleet::admission::authenticator::Authenticator;
 
 /// Tells authenticated agents the principal's version.
 pub(crate) struct VersionService {

@@ -30,7 +30,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tiphys_core::process::tasks::Tasks;
 use tiphys_core::security::auth_rule::AuthRule;
-use tiphys_core::security::blocklist::Blocklist;
 use tiphys_kube::credentials::{FileOrSecret, Reader};
 use tiphys_net::transport::{Connection, serve_grpc_briefly};
 use tiphys_proto::join::join_server::JoinServer;
@@ -46,6 +45,7 @@ use self::join_tokens::JoinTokens;
 use self::metrics::OnboardingMetrics;
 use self::registration::Registration;
 use crate::component::Component;
+use crate::fleet::admission::Admission;
 use crate::fleet::registry::AgentRegistry;
 
 /// A connection without a client certificate is closed after this time, so that strangers cannot occupy the port.
@@ -164,14 +164,14 @@ impl Enrolment {
     pub(crate) fn new(
         config: EnrolmentConfig,
         rule: AuthRule,
-        blocklist: Blocklist,
+        admission: Arc<Admission>,
         metrics: OnboardingMetrics,
         registration: Option<Arc<Registration>>,
         registry: Arc<AgentRegistry>,
         namespace: String,
     ) -> Self {
         let join_tokens = JoinTokens::new(config.reader.secrets());
-        let authority = Authority { config, rule, blocklist, metrics };
+        let authority = Authority { config, rule, admission, metrics };
         Self { authority: Arc::new(authority), join_tokens, registration, registry, namespace }
     }
 

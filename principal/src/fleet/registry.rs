@@ -20,9 +20,12 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{Api, ResourceExt as _};
 use parking_lot::Mutex;
 use serde_json::json;
-use tiphys_admin::agent_registry::{self, Entry, LEGACY_CLUSTERS, REFUSAL_INTERVAL, Refusal, RefusalReason};
+use tiphys_admin::agent_registry::{
+    self, Entry, LEGACY_CLUSTERS, REFUSAL_INTERVAL, Refusal, RefusalReason, Succession,
+};
 use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_core::process::clock;
+use tiphys_core::security::pki::Certificate;
 use tiphys_kube::client::{api_message, is_forbidden};
 use tiphys_kube::compare_and_swap;
 use tiphys_kube::reflector::{Change, ReadStatus, Reflector, Select};
@@ -99,6 +102,10 @@ impl Component for AgentRegistry {
     }
 
     async fn run(&self, cancel: CancellationToken) {
+        // Earlier releases do not note which agents have a cluster Secret.
+        for agent in self.clusters.agents() {
+            self.note_secret(&agent);
+        }
         let working = async { tokio::join!(self.keep_written(), self.keep_outages_stored()) };
         cancel.run_until_cancelled(working).await;
         // Without a last write, the next principal would not know an agent that has just connected for the first time.
@@ -106,19 +113,22 @@ impl Component for AgentRegistry {
         let _ = tokio::time::timeout(WRITE_DELAY, self.write()).await;
     }
 
-    /// Forgets an agent whose last cluster Secret is gone, so that another cluster may use its name. If the agent is
-    /// connected, that waits until it has disconnected, because the Secret is probably just being replaced.
+    /// Disconnects and forgets an agent whose last cluster Secret is gone, so that another cluster may use its name. One that
+    /// is present is not forgotten yet, because the Secret may come back.
     fn on_cluster(&self, agent: &AgentName) {
         if self.clusters.has(agent) {
-            return;
+            return self.note_secret(agent);
         }
-        if let Some(known) = self.agents.get(agent) {
-            known.mark_removed();
-        }
-        if self.agents.get_connected(agent).is_some() {
+        if self.is_present(agent) {
+            self.edit(agent, Edit::Register);
             self.leaving.lock().insert(agent.clone(), Instant::now());
         } else {
             self.edit(agent, Edit::Forget);
+        }
+        if let Some(known) = self.agents.get(agent) {
+            known.mark_removed();
+            // This cannot wait for admission's next review: ApplicationSets are about to delete the cluster's Applications.
+            known.disconnect();
         }
     }
 
@@ -127,13 +137,14 @@ impl Component for AgentRegistry {
     fn on_connect(&self, session: &SessionHandle, claims: &ClusterClaims) {
         let agent = &session.agent.name;
         if let Some(cluster) = claims.cluster.clone()
-            && self.cluster(agent).is_some_and(|known| known != cluster)
+            && self.entry(agent).is_replaced_by(&cluster)
         {
             tracing::warn!(%agent, cluster, "another cluster replaces the one that had the agent's name, as confirmed");
             self.edit(agent, Edit::Replace(cluster));
         }
         let control_planes = claims.control_planes.keys().cloned().collect();
         self.edit(agent, Edit::Accept { cluster: claims.cluster.clone(), control_planes });
+        self.note_secret(agent);
         self.store_reconnection(agent, session.since);
         self.store_agent_version(agent);
     }
@@ -188,6 +199,44 @@ impl AgentRegistry {
         self.clusters.has(agent) || self.entry(agent).accepted || self.agents.get_connected(agent).is_some()
     }
 
+    /// Notes in the entry of an agent that it has a cluster Secret, if it has both.
+    fn note_secret(&self, agent: &AgentName) {
+        if self.clusters.has(agent) && self.entry(agent) != Entry::default() {
+            self.edit(agent, Edit::Register);
+        }
+    }
+
+    /// Returns true if the agent has had a cluster Secret, and has none now.
+    pub(crate) fn has_lost_secret(&self, agent: &AgentName) -> bool {
+        self.clusters.is_read() && !self.clusters.has(agent) && self.entry(agent).registered
+    }
+
+    /// Revokes the certificates that Tiphys has issued for this name so far, except `successor` and its renewals.
+    pub(crate) fn revoke_predecessors(&self, agent: &AgentName, successor: &Certificate) {
+        self.edit(agent, Edit::Succeed(Succession { at: clock::now(), issued: successor.since() }));
+    }
+
+    /// Gives a name that has lost its cluster Secret to the cluster that has joined with this certificate. The new Secret must
+    /// not let the former cluster back in.
+    pub(crate) fn rejoin(&self, agent: &AgentName, certificate: &Certificate) {
+        self.revoke_predecessors(agent, certificate);
+        self.edit(agent, Edit::Rejoin);
+    }
+
+    /// Returns true if the agent is connected, or keeps trying and lacks only its cluster Secret. It keeps its name meanwhile.
+    fn is_present(&self, agent: &AgentName) -> bool {
+        let is_trying =
+            self.entry(agent).refusal(clock::now()).is_some_and(|it| it.reason == RefusalReason::SecretGone);
+        self.agents.get_connected(agent).is_some() || (is_trying && !self.agents.is_removed(agent))
+    }
+
+    /// Returns true if a user has deleted the agent. It is not listed, even if it keeps trying to connect.
+    fn is_deleted(&self, agent: &AgentName) -> bool {
+        self.agents.is_removed(agent)
+            && !self.clusters.has(agent)
+            && self.agents.get_connected(agent).is_none()
+    }
+
     /// Returns true if a cluster that joined under this name would get something that exists already: the place of a known
     /// agent, Applications, or the destination of another cluster.
     pub(crate) fn is_name_in_use(&self, agent: &AgentName) -> bool {
@@ -225,11 +274,15 @@ impl AgentRegistry {
                 listed.insert(name, agent);
             }
         }
+        listed.retain(|name, _| !self.is_deleted(name));
         listed
     }
 
     /// Returns true if [`Self::listed`] includes this agent.
     pub(crate) fn is_listed(&self, name: &AgentName) -> bool {
+        if self.is_deleted(name) {
+            return false;
+        }
         let now = clock::now();
         self.clusters.has(name)
             || self.agents.get(name).is_some_and(|agent| agent.has_recent_session(now))
@@ -253,7 +306,11 @@ impl AgentRegistry {
     /// Returns a message that says why the agent is refused and how to mend that. Returns `None` if the agent is
     /// connected, or was not refused recently.
     pub(crate) fn refusal(&self, agent: &AgentName) -> Option<String> {
-        let reason = self.entry(agent).refusal(clock::now())?.reason;
+        let reason = if self.agents.is_removed(agent) {
+            RefusalReason::Removed
+        } else {
+            self.entry(agent).refusal(clock::now())?.reason
+        };
         self.agents.get_connected(agent).is_none().then(|| reason.message(agent))
     }
 
@@ -269,6 +326,17 @@ impl AgentRegistry {
         });
         if !is_stored && self.agents.get_connected(agent).is_none() {
             self.edit(agent, Edit::Refuse(Refusal { reason, other, at }));
+        }
+    }
+
+    /// Like [`Self::refuse`], for a refusal of credentials. It does not replace one that waits for an approval: the agent of a
+    /// former cluster may keep trying while its successor waits.
+    pub(crate) fn refuse_credentials(&self, agent: &AgentName, reason: RefusalReason, other: Option<String>) {
+        let entry = self.entry(agent);
+        let awaits_approval =
+            entry.refusal(clock::now()).is_some_and(|known| known.other.is_some() && known.other != other);
+        if !awaits_approval && !self.agents.is_removed(agent) {
+            self.refuse(agent, reason, other);
         }
     }
 
@@ -300,7 +368,14 @@ impl AgentRegistry {
             |name: &AgentName| self.agents.get(name).is_some_and(|agent| agent.connected_since().is_some());
         loop {
             for Change { old, new, .. } in shards.changed().await.unwrap_or_default() {
-                self.change(|state| state.set_shard(&old.unwrap_or_default(), new.as_deref(), is_connected));
+                let old = old.unwrap_or_default();
+                self.change(|state| state.set_shard(&old, new.as_deref(), is_connected));
+                // `agent delete` marks an agent that has never had a Secret as if it had lost one.
+                for (agent, _) in
+                    old.iter().filter(|(agent, entry)| !entry.registered && self.has_lost_secret(agent))
+                {
+                    self.leaving.lock().insert(agent.clone(), Instant::now());
+                }
             }
         }
     }
@@ -324,15 +399,15 @@ impl AgentRegistry {
         loop {
             tokio::time::sleep(FORGET_REMOVED_AFTER / 5).await;
             let has_stopped_leaving = |agent: &AgentName, last_connected: &mut Instant| {
-                if self.agents.get_connected(agent).is_some() {
+                if self.is_present(agent) {
                     *last_connected = Instant::now();
                 }
-                self.clusters.has(agent) || last_connected.elapsed() >= FORGET_REMOVED_AFTER
+                !self.has_lost_secret(agent) || last_connected.elapsed() >= FORGET_REMOVED_AFTER
             };
             let decided: Vec<_> = self.leaving.lock().extract_if(.., has_stopped_leaving).collect();
             for (agent, _) in &decided {
-                // An agent whose Secret was created again stays.
-                if self.clusters.has(agent) {
+                // An agent stays if its Secret was created again, or a user has admitted it without one.
+                if !self.has_lost_secret(agent) {
                     continue;
                 }
                 for component in all.iter() {

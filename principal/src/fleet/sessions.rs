@@ -2,7 +2,6 @@
 //!
 //! Their connections to this principal are in `session`, and those to other principals in `remote_sessions`.
 
-pub(crate) mod authenticator;
 pub mod blocklist;
 pub(crate) mod event_recorder;
 mod link_times;
@@ -383,7 +382,12 @@ impl Agents {
     /// revoked.
     pub(crate) fn revoked(&self, name: &AgentName) -> Option<RevokedCertificate> {
         let logins = self.logins.lock();
-        self.blocklist.check(logins.get(name)?.certificate.as_ref()?).err()
+        self.blocklist.check(&logins.get(name)?.certificate.clone()?.into()).err()
+    }
+
+    /// Returns true if the blocklist has this name.
+    pub(crate) fn is_removed(&self, name: &AgentName) -> bool {
+        self.blocklist.is_removed(name)
     }
 
     /// Returns the version that the agent gave at its last login, or an empty string if it has not logged in.

@@ -28,7 +28,7 @@ use kube::Api;
 use parking_lot::{Mutex, RwLock};
 use tiphys_kube::kinds;
 use tiphys_kube::reflector::{Reflector, Select};
-use tiphys_model::argocd::{Application, SETTINGS, project_of};
+use tiphys_model::argocd::{SETTINGS, project_of};
 use tiphys_model::cluster_claims::ClusterClaims;
 use tiphys_model::pattern::NamePattern;
 use tiphys_model::{AgentName, Kind, Mode, Object, ResourceKey};
@@ -324,7 +324,7 @@ impl RepoServer {
         let revisions = self.client(agent)?.resolve(&plan).await?;
 
         // Both lists have an entry for each source. Sources that follow no branch are left out.
-        let spec = Spec::of(Application::of(&original).spec().json());
+        let spec = Spec::of_application(&original);
         let by_source = spec.branches().zip(revisions);
         Ok(by_source.filter_map(|(branch, revision)| Some((branch?, revision))).collect())
     }

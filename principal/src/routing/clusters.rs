@@ -309,6 +309,11 @@ impl Clusters {
         self.0.read().of_agent(agent).next().is_some()
     }
 
+    /// Returns when the agent's oldest cluster Secret was created.
+    pub(crate) fn registered_at(&self, agent: &AgentName) -> Option<Time> {
+        self.0.read().of_agent(agent).filter_map(|cluster| cluster.created.clone()).min()
+    }
+
     /// Returns the agent of each cluster Secret that has one. An agent with several Secrets appears several times.
     pub(crate) fn agents(&self) -> Vec<AgentName> {
         self.0.read().clusters.keys().filter_map(|key| key.agent.clone()).collect()

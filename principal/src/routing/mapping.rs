@@ -245,11 +245,27 @@ impl Mapping {
     /// else's cluster, the Application contradicts itself and leads nowhere, until it is deleted. `in-cluster`, and names and
     /// URLs that Argo CD does not know, contradict nothing.
     pub fn destination(&self, application: &Object) -> Destination {
-        if self.by_destination {
+        let found = if self.by_destination {
             self.route_by_destination(application)
         } else {
             self.route_by_namespace(application)
+        };
+        match found {
+            Destination::Agent(agent) if self.was_deleted_without_cluster(application, &agent) => {
+                Destination::Nowhere(format!(
+                    "the application was deleted while agent {agent} had no cluster Secret"
+                ))
+            }
+            found => found,
         }
+    }
+
+    /// Returns true if an Application's deletion is older than its cluster's Secret. An ApplicationSet has probably answered the
+    /// loss of that Secret, whose return must not remove the workload.
+    fn was_deleted_without_cluster(&self, application: &Object, agent: &AgentName) -> bool {
+        let Some(deleted) = &application.metadata.deletion_timestamp else { return false };
+        self.clusters.registered_at(agent).is_some_and(|registered| *deleted < registered)
+            && !self.is_for_direct_cluster(application)
     }
 
     /// Returns the cluster that an Application's destination names, unless its copy could collide with another one there.

@@ -6,11 +6,11 @@ use tiphys_kube::informer::Informer;
 use tiphys_model::AgentName;
 
 use super::Synchronizer;
-use super::admission::Admission;
 use super::autonomous::mirrors::Mirrors;
 use super::deletion::controller::DeletionController;
 use super::deletion::ledger::DeletionLedger;
 use super::deletion::project_finalizer::ProjectFinalizer;
+use super::mismatch::MismatchCheck;
 use super::operations::requests::Requests;
 use super::outbound::Outbound;
 use super::resync::Resync;
@@ -34,7 +34,7 @@ use crate::metrics::Metrics;
 /// The synchronisation's components, and the parts of it that the rest of the principal calls.
 pub(crate) struct Synchronization {
     pub(crate) components: Vec<Arc<dyn Component>>,
-    pub(crate) admission: Admission,
+    pub(crate) mismatch_check: MismatchCheck,
     outbound: Arc<Outbound>,
 }
 
@@ -114,9 +114,9 @@ impl Synchronization {
             )),
             Arc::new(synchronizer),
         ];
-        let admission =
-            Admission { inventory: inventory.clone(), ledger, registry: registry.clone(), principal_uid };
-        Self { components, admission, outbound }
+        let mismatch_check =
+            MismatchCheck { inventory: inventory.clone(), ledger, registry: registry.clone(), principal_uid };
+        Self { components, mismatch_check, outbound }
     }
 
     /// Returns a function that sends an agent its AppProjects again.

@@ -12,6 +12,7 @@ use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tiphys_kube::compare_and_swap;
 use tiphys_model::AgentName;
+use tiphys_model::argocd::label::RENEW_EXPIRED_FOR;
 use tiphys_model::versions::Versions;
 
 pub use crate::earlier_releases::LEGACY_CLUSTERS;
@@ -25,6 +26,8 @@ const SHARDS: u8 = 16;
 const MAX_SHARD_BYTES: usize = 1000 << 10;
 /// The number of past outages in an entry.
 const MAX_OUTAGES: usize = 5;
+/// The number of clusters that an entry remembers from before the one that was replaced last.
+const MAX_REPLACED_EARLIER: usize = 20;
 /// While a refused agent keeps trying, a principal renews the refusal in the registry this often.
 pub const REFUSAL_INTERVAL: SignedDuration = SignedDuration::from_mins(5);
 
@@ -38,6 +41,9 @@ pub struct Entry {
     /// True once a principal has accepted the agent. It stays false for an agent that was only ever refused.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub accepted: bool,
+    /// True if the agent has had a cluster Secret, and so may not connect without one.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub registered: bool,
     /// Identifies the agent's cluster by the UID of its namespace `kube-system`. Other clusters are refused under this name,
     /// unless a user allows a replacement. While it is `None`, any cluster is admitted.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -57,8 +63,13 @@ pub struct Entry {
     /// if no cluster was ever replaced.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replaced: Option<String>,
-    /// Until this time, the first other cluster that connects takes over the agent's name, except the one that was replaced
-    /// last. It is `None` if no user has announced a replacement.
+    /// The UIDs of the clusters before that one, the oldest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub replaced_earlier: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub succession: Option<Succession>,
+    /// Until this time, the first other cluster that connects takes over the agent's name, unless it was
+    /// replaced itself. It is `None` if no user has announced a replacement.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replace_until: Option<Timestamp>,
     /// The UIDs that a user has approved after a refusal: of clusters that may take over the agent's name, and of other
@@ -76,13 +87,52 @@ impl Entry {
         self.refused.as_ref().filter(|refusal| now.duration_since(refusal.at) < 2 * REFUSAL_INTERVAL)
     }
 
-    /// Returns true if this cluster may use the agent's name: it is the first, the known or an approved one, or a replacement is
-    /// expected and it is not the cluster that was replaced last.
+    /// Returns true if this cluster may use the agent's name: it is the known or an approved one, or it is no predecessor, and
+    /// the name is free or a replacement is expected.
     pub fn admits(&self, cluster: &str, now: Timestamp) -> bool {
-        self.cluster.as_deref().is_none_or(|known| known == cluster)
+        let is_open = self.cluster.is_none() || self.replace_until.is_some_and(|until| now < until);
+        self.cluster.as_deref() == Some(cluster)
             || self.approved.contains(cluster)
-            || (self.replace_until.is_some_and(|until| now < until)
-                && self.replaced.as_deref() != Some(cluster))
+            || (is_open && !self.is_predecessor(cluster))
+    }
+
+    /// Returns true if this cluster has lost the agent's name to another one.
+    pub fn is_predecessor(&self, cluster: &str) -> bool {
+        self.replaced.iter().chain(&self.replaced_earlier).any(|former| former == cluster)
+    }
+
+    /// Returns true if this cluster would take the name from another one, or take it back.
+    pub fn is_replaced_by(&self, cluster: &str) -> bool {
+        match &self.cluster {
+            Some(known) => known != cluster,
+            None => self.is_predecessor(cluster),
+        }
+    }
+
+    /// Gives the agent's name to this cluster. The one that has had it becomes a predecessor.
+    pub fn replace_by(&mut self, cluster: &str) {
+        self.replace_until = None;
+        self.replaced.take_if(|former| former == cluster);
+        self.replaced_earlier.retain(|former| former != cluster);
+        if let Some(former) = self.cluster.replace(cluster.to_owned()).filter(|former| former != cluster) {
+            self.replaced_earlier.extend(self.replaced.replace(former));
+            self.replaced_earlier.drain(..self.replaced_earlier.len().saturating_sub(MAX_REPLACED_EARLIER));
+            self.versions = Versions::default();
+        }
+    }
+
+    /// Returns true if a certificate that was first issued at this time is that of a predecessor. It is false while a user has
+    /// approved the return of one, which can only be told from the others after its login.
+    pub fn is_superseded(&self, issued: Timestamp) -> bool {
+        self.succession.is_some_and(|succession| issued <= succession.at && issued != succession.issued)
+            && !self.approved.iter().any(|cluster| self.is_predecessor(cluster))
+    }
+
+    /// Frees the name for another cluster. The entry keeps only what is needed to refuse the former ones.
+    pub fn free_name(&mut self) {
+        let Self { replaced, replaced_earlier, succession, refused, .. } = std::mem::take(self);
+        let refused = refused.filter(|refusal| refusal.reason == RefusalReason::SecretGone);
+        *self = Self { registered: true, replaced, replaced_earlier, succession, refused, ..Self::default() };
     }
 
     /// Ends the present outage, and keeps it among the past ones. One that overlaps those, or ends before it begins, is not kept:
@@ -103,6 +153,14 @@ impl Entry {
             self.cluster = Some(cluster.clone());
         }
     }
+}
+
+/// The last change of the cluster that has an agent's name. It revokes the certificates from before, except the successor's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Succession {
+    pub at: Timestamp,
+    /// When the successor's certificate was first issued, which its renewals repeat.
+    pub issued: Timestamp,
 }
 
 /// A time during which an agent was connected to no principal.
@@ -144,6 +202,18 @@ pub enum RefusalReason {
     /// The cluster's AppProjects would lose the restrictions of global projects, because `argocd-cm` at the control plane is
     /// missing or invalid.
     UnknownGlobalProjects,
+    /// The agent's name is on the blocklist.
+    Removed,
+    /// The agent has had a cluster Secret, and has none now.
+    SecretGone,
+    /// The agent has never had a cluster Secret, and the principal has `--require-registration`.
+    NotRegistered,
+    /// The certificate is that of a person in `--resource-proxy-operators`.
+    OperatorCertificate,
+    CertificateExpired,
+    CertificateRevoked,
+    /// The password file no longer has the agent.
+    PasswordWithdrawn,
     /// A reason that a newer principal has written, and that this version does not know.
     #[serde(other)]
     Unknown,
@@ -171,6 +241,23 @@ impl RefusalReason {
             Self::UnknownGlobalProjects => {
                 "its cluster has restrictions of global projects, and argocd-cm here is missing or invalid: restore it".to_owned()
             }
+            Self::Removed => format!("it was deleted or blocked: uninstall it, or if that was a mistake, run `tiphys blocklist tls remove --agent {agent}`"),
+            Self::SecretGone => format!(
+                "its cluster Secret is gone: restore that, or run `tiphys agent create {agent}` with its labels; to remove the agent, run `tiphys agent delete {agent}`"
+            ),
+            Self::NotRegistered => {
+                format!("it has no cluster Secret, which --require-registration demands: run `tiphys agent create {agent}`")
+            }
+            Self::OperatorCertificate => {
+                "its certificate is that of a person in --resource-proxy-operators: give the agent a name of its own".to_owned()
+            }
+            Self::CertificateExpired => format!(
+                "its certificate has expired: have its issuer renew it, which Tiphys does if the cluster Secret has the label {RENEW_EXPIRED_FOR}=8760h"
+            ),
+            Self::CertificateRevoked => {
+                format!("only a revoked certificate, or one of a revoked CA, connects: unless that is a former cluster, run `tiphys agent add {agent}`")
+            }
+            Self::PasswordWithdrawn => "the password file no longer has this user: add it again, or delete the agent".to_owned(),
             Self::Unknown => "see the agent's log".to_owned(),
         }
     }
@@ -219,6 +306,10 @@ pub fn change<'a>(
     // These fields only inform, so they must not keep the API server from storing which cluster owns a name.
     shorten_until_fitting(data, |entry| Entry { outages: Vec::new(), ..entry });
     shorten_until_fitting(data, |entry| Entry { versions: Versions::default(), disconnected: None, ..entry });
+    // The last resort is to forget clusters that have left, which matters less than to record those that run.
+    shorten_until_fitting(data, |entry| Entry { replaced_earlier: Vec::new(), succession: None, ..entry });
+    shorten_until_fitting(data, |entry| if entry.accepted { entry } else { Entry::default() });
+    data.retain(|_, text| text != "{}");
     map.data.take_if(|data| data.is_empty());
     map
 }
@@ -271,7 +362,7 @@ mod tests {
 
     fn replaced_entry() -> Entry {
         let uid = || Some("0".repeat(36));
-        Entry { accepted: true, cluster: uid(), replaced: uid(), ..Entry::default() }
+        Entry { accepted: true, registered: true, cluster: uid(), replaced: uid(), ..Entry::default() }
     }
 
     fn refusal() -> Option<Refusal> {
@@ -349,6 +440,33 @@ mod tests {
         }
         assert!(sizes.keys().cloned().eq(shards()));
         assert!(sizes.values().all(|size| *size < MAX_SHARD_BYTES), "{sizes:?}");
+    }
+
+    #[test]
+    fn no_predecessor_takes_the_name_without_approval() {
+        let now = Timestamp::UNIX_EPOCH;
+        let mut entry = Entry::default();
+        for cluster in ["first", "second", "third"] {
+            entry.replace_by(cluster);
+        }
+        let admitted = |entry: &Entry| ["first", "second", "third", "new"].map(|it| entry.admits(it, now));
+        assert_eq!(admitted(&entry), [false, false, true, false]);
+        entry.replace_until = Some(Timestamp::MAX);
+        assert_eq!(admitted(&entry), [false, false, true, true]);
+        entry.free_name();
+        assert_eq!(admitted(&entry), [false, false, true, true]);
+        entry.approved.insert("first".to_owned());
+        assert_eq!(admitted(&entry), [true, false, true, true]);
+    }
+
+    #[test]
+    fn succession_revokes_earlier_certificates_but_its_own() {
+        let at = |second| Timestamp::from_second(second).unwrap();
+        let mut entry =
+            Entry { succession: Some(Succession { at: at(30), issued: at(20) }), ..replaced_entry() };
+        assert_eq!([10, 20, 25, 40].map(|it| entry.is_superseded(at(it))), [true, false, true, false]);
+        entry.approved.extend(entry.replaced.clone());
+        assert!(!entry.is_superseded(at(10)));
     }
 
     #[test]

@@ -50,7 +50,7 @@ fn agent_in_server(secret: &Secret) -> Option<&str> {
 }
 
 /// The facts about a registered agent that operators are shown. They come from its cluster Secret, without the credentials.
-#[derive(Clone, Debug, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Summary {
     pub server: String,

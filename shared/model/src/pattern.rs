@@ -59,6 +59,12 @@ impl NamePattern {
         if is_key { Ok(Self { text: text.to_owned(), regex: None }) } else { Self::new(text) }
     }
 
+    /// Returns true for a regular expression that lacks `^` or `$`, and so matches parts of longer names.
+    pub fn is_unanchored(&self) -> bool {
+        between_slashes(&self.text)
+            .is_some_and(|expression| !expression.starts_with('^') || !expression.ends_with('$'))
+    }
+
     pub fn matches(&self, name: &str) -> bool {
         match &self.regex {
             Some(regex) => regex.is_match(name),

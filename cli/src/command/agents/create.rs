@@ -14,7 +14,7 @@ use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::cluster_secrets::parse_labels;
 use crate::operator::installation::{Installation, Part};
 use crate::operator::write::{self, IfExists};
-use crate::operator::{DryRun, Site};
+use crate::operator::{DryRun, Site, blocklist};
 use crate::output;
 
 /// The remedy for an agent that has a cluster Secret already.
@@ -70,7 +70,8 @@ pub(super) async fn create(site: &Site, options: Create) -> Result<(), Failure> 
     if let Some(warning) = shares_namespace(&name, &site.namespace) {
         output::say(&format!("warning: {warning}"));
     }
-    write::all(site, vec![(secret, IfExists::Refuse(IF_EXISTS))], dry_run).await
+    write::all(site, vec![(secret, IfExists::Refuse(IF_EXISTS))], dry_run).await?;
+    blocklist::admit_name(site, &name, dry_run).await
 }
 
 /// Returns the address at which Argo CD reaches the resource proxy: the principal's `--resource-proxy-address`, or for an

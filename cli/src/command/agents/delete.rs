@@ -8,14 +8,12 @@ use std::time::Duration;
 use clap::Args;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
+use tiphys_admin::agent_registry::{self, Entry};
 use tiphys_admin::pause_log;
 use tiphys_core::process::clock;
-use tiphys_core::security::auth_rule::AuthRule;
-use tiphys_core::security::blocklist::Revoked;
 use tiphys_kube::cluster_secret;
 use tiphys_model::AgentName;
 use tiphys_model::argocd::label;
-use tiphys_principal::options::Options as PrincipalOptions;
 use tiphys_rules::pause::{self, Depth};
 use tokio::time::Instant;
 
@@ -24,13 +22,12 @@ use super::token;
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::agent_states::agents_if_known;
 use crate::operator::cluster_secrets::cluster_secrets_of;
-use crate::operator::installation::{Installation, Part};
 use crate::operator::scrape::Sample;
 use crate::operator::standby::check_role;
 use crate::operator::{ApiClient, Consent, DryRun, Site, blocklist, write};
 use crate::output::{self, joined};
 
-/// How long the principals may take to end the agent's session after its certificates are blocked.
+/// How long the principals may take to end the agent's session after it is blocked.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time between two checks whether the agent is still connected.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -40,7 +37,7 @@ pub(crate) struct Delete {
     /// Name of the agent
     #[arg(value_name = "NAME")]
     name: AgentName,
-    /// Continue even if the agent is paused, logs in without a certificate, or may be connected
+    /// Continue even if the agent is paused or may be connected
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -49,7 +46,7 @@ pub(crate) struct Delete {
     dry_run: DryRun,
 }
 
-/// Removes an agent: deletes its unused join tokens, blocks its certificates, waits until it is disconnected, and then
+/// Removes an agent: deletes its unused join tokens, blocks its name and certificates, waits until it is disconnected, and then
 /// deletes its cluster Secrets.
 ///
 /// An agent that has not joined yet only loses its tokens, without a prompt. A dry run makes the checks, and neither prompts
@@ -62,6 +59,7 @@ pub(super) async fn run(site: &Site, options: Delete) -> Result<(), Failure> {
         Vec::new()
     });
     let secrets = match cluster_secrets_of(site, &name).await {
+        Err(_) if is_unregistered(site, &name).await? => Vec::new(),
         // The agent was added and has not joined yet, so only its tokens exist.
         Err(_) if !tokens.is_empty() && own_secret(site, &name).await?.is_none() => {
             return token::delete(site, &tokens, dry_run).await;
@@ -73,26 +71,32 @@ pub(super) async fn run(site: &Site, options: Delete) -> Result<(), Failure> {
     token::warn_of_declared(site, &name).await;
     if !force {
         check_role(site).await?;
-        check_login(site, &name).await?;
         check_pauses(site, &name, &secrets).await?;
     }
     if !dry_run.dry_run {
-        let names = joined(secrets.iter().map(Secret::name_any), "");
-        let at = &site.server;
-        let what =
-            format!("this blocks the certificates of agent {name}, and deletes Secret {names} at {at}");
+        let mut what = format!("this blocks agent {name} at {}", site.server);
+        if !secrets.is_empty() {
+            what = format!("{what}, and deletes Secret {}", joined(secrets.iter().map(Secret::name_any), ""));
+        }
         consent.obtain(&what).await?;
     }
 
     if !tokens.is_empty() {
         token::delete(site, &tokens, dry_run).await?;
     }
-    let revoked = Revoked::agent_until(name.clone(), clock::now());
-    blocklist::add(&revoked, "the agent was deleted", site, dry_run).await?;
+    for entry in blocklist::of_agent(&name) {
+        blocklist::add(&entry, "the agent was deleted", site, dry_run).await?;
+    }
     if !dry_run.dry_run {
         until_disconnected(site, &name, force)
             .await
             .map_err(|failure| failure.after("its certificates were blocked"))?;
+    }
+    if secrets.is_empty() && !dry_run.dry_run {
+        // The principal does this when it sees a Secret go.
+        agent_registry::update(&site.api(), &name, Entry::free_name)
+            .await
+            .or_fail(format!("cannot free the name {name}"))?;
     }
     for secret in secrets {
         write::remove(site, &secret, dry_run).await?;
@@ -101,8 +105,8 @@ pub(super) async fn run(site: &Site, options: Delete) -> Result<(), Failure> {
         "these stay:\n  \
          on the cluster: Applications, AppProjects, repositories and workloads, which its Argo CD keeps syncing, and the agent, \
          which you can uninstall\n  \
-         at the control plane: the Applications of {name}, unless an ApplicationSet deletes them. One that is deleted waits until you \
-         remove its finalizers; if the cluster joins again, deletions reach it\n  \
+         at the control plane: the Applications of {name}, unless an ApplicationSet deletes them. Their deletion leaves the \
+         workloads running\n  \
          at all clusters: its catalog's exports, if it has any, until you delete the ConfigMap tiphys-catalog/exports.{name} at \
          the control plane"
     ))
@@ -122,37 +126,12 @@ fn check_direct(site: &Site, agent: &AgentName, secrets: &[Secret]) -> Result<()
     )))
 }
 
-/// Fails if the agent could log in again after its certificates are blocked, as with a password or SPIRE, or if the
-/// principal's options cannot be read. An agent that comes back would carry out the deletions that follow its removal.
-/// Nothing is checked if no installation of a principal is found.
-async fn check_login(site: &Site, agent: &AgentName) -> Result<(), Failure> {
-    let remedy =
-        "uninstall it, or follow \"Withdraw a password\" in the manual, and run this again with --force";
-    let Some(installation) = Installation::find(site, Part::Principal).await? else { return Ok(()) };
-    // The options are not validated: the files that they name, such as that of the passwords, are in the principal's pod.
-    let Ok(loaded) = installation.load(Part::Principal, site, |_: PrincipalOptions| Ok(())) else {
-        let what = format!(
-            "the principal's options cannot be read, so agent {agent} may log in without a certificate"
-        );
-        return Err(Failure::new(what).remedy(remedy));
-    };
-
-    let settings = loaded.settings;
-    if settings.iter().any(|setting| setting.key == "spire-agent-socket" && !setting.value.is_empty()) {
-        return Err(Failure::new(format!(
-            "SPIRE renews the identity of agent {agent}, so it cannot be blocked"
-        ))
-        .remedy("delete its registration entry and uninstall it, and run this again with --force"));
-    }
-
-    let auth = settings.iter().find(|setting| setting.key == "auth");
-    match auth.and_then(|setting| AuthRule::parse(&setting.value).ok()) {
-        None | Some(AuthRule::Mtls { .. }) => Ok(()),
-        Some(AuthRule::UserPass { .. } | AuthRule::Header { .. } | AuthRule::SpiffeJwt { .. }) => {
-            let what = format!("agent {agent} logs in without a certificate, so it cannot be blocked");
-            Err(Failure::new(what).remedy(remedy))
-        }
-    }
+/// Returns true if the registry knows an agent that has no cluster Secret, and nobody has deleted it yet.
+async fn is_unregistered(site: &Site, agent: &AgentName) -> Result<bool, Failure> {
+    let entry =
+        agent_registry::read(&site.api(), agent).await.or_fail("cannot read the registry of agents")?;
+    let is_known = entry != Entry::default() && own_secret(site, agent).await?.is_none();
+    Ok(is_known && (entry.accepted || !blocklist::is_removed(site, agent).await?))
 }
 
 /// Fails if a pause with sync windows applies to the agent, according to the fleet's log or to the agent's own report. No
@@ -195,9 +174,7 @@ async fn until_disconnected(site: &Site, agent: &AgentName, force: bool) -> Resu
                 return Err(Failure::new(format!(
                     "agent {agent} is still connected, so it stays registered"
                 ))
-                .remedy(
-                    "stop the agent, and run this again; for one with a password, see \"Withdraw a password\" in the manual",
-                ));
+                .remedy("stop the agent, or upgrade the principal, and run this again"));
             }
             Err(_) if force => return Ok(()),
             Err(failure) => {

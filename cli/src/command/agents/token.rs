@@ -318,7 +318,15 @@ fn state_at(expires: Timestamp, now: Timestamp) -> &'static str {
 /// Returns the row for a Secret that declares a token. If the Secret is invalid, this prints the reason as a warning.
 fn declared_row(secret: &Secret, now: Timestamp) -> UnusedToken {
     let id = secret.name_any();
-    match DeclaredToken::read(secret) {
+    let read = DeclaredToken::read(secret);
+    if let Ok(DeclaredToken { names: Names::Unused(pattern), .. }) = &read
+        && pattern.is_unanchored()
+    {
+        output::say(&format!(
+            "warning: the agentPattern of Secret {id} also admits longer names, because it lacks ^ or $"
+        ));
+    }
+    match read {
         Ok(token) => UnusedToken {
             id,
             agent: token.names.to_string(),
@@ -332,7 +340,7 @@ fn declared_row(secret: &Secret, now: Timestamp) -> UnusedToken {
     }
 }
 
-/// Warns of each valid declared token with which a cluster can take the agent's name after the agent is deleted. If the tokens
+/// Warns of each valid declared token that the cluster of a deleted agent may still have. If the tokens
 /// cannot be listed, it says nothing, because [`ids_of`] fails for the same reason.
 pub(super) async fn warn_of_declared(site: &Site, agent: &AgentName) {
     let found = token_secrets(&site.api()).await.unwrap_or_default();
@@ -341,11 +349,11 @@ pub(super) async fn warn_of_declared(site: &Site, agent: &AgentName) {
         let id = &token.id;
         output::say(&match token.names {
             Names::One(_) => format!(
-                "warning: {agent} can join again with its declared token until you delete Secret {id}"
+                "warning: delete Secret {id}, or the cluster can join with that token when you use the name {agent} again"
             ),
-            Names::Unused(_) => {
-                format!("a cluster with the token of Secret {id} can take the name {agent} once it is free")
-            }
+            Names::Unused(_) => format!(
+                "warning: if the cluster has the token of Secret {id}, it can join under another name"
+            ),
         });
     }
 }

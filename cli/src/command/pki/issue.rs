@@ -14,7 +14,7 @@ use crate::failure::Failure;
 use crate::operator::authority::{LEAF_DAYS, authority, issue};
 use crate::operator::keys::KeyOptions;
 use crate::operator::write::{self, IfExists, TLS, secret};
-use crate::operator::{DryRun, Site, Targets, names};
+use crate::operator::{DryRun, Site, Targets, blocklist, names};
 
 /// The common name of the principal's certificate, which is also the name of its Service.
 pub(super) const PRINCIPAL: &str = "argocd-agent-principal";
@@ -173,7 +173,8 @@ impl Agent {
         let client = (client_secret, common.if_exists());
         // Keep the CAs that the agent trusts now: the principal's certificate may still be signed by an older CA.
         let ca = (trust_secret(&authority), IfExists::Extend);
-        write::all(&edge, vec![client, ca], common.dry_run).await
+        write::all(&edge, vec![client, ca], common.dry_run).await?;
+        blocklist::admit_name(&control, &self.name, common.dry_run).await
     }
 }
 

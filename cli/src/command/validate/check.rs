@@ -90,6 +90,10 @@ pub(in crate::command) enum Check {
     AgentName,
     /// The agent has no cluster Secret.
     AgentUnknown,
+    /// The principal lacks `--require-registration`.
+    RegistrationOptional,
+    /// The regular expression of a declared join token is not anchored.
+    TokenPattern,
     /// The agent's namespace does not exist on the control plane.
     AgentNamespace,
     /// The principal's `--allowed-namespaces` excludes the agent's namespace.
@@ -116,6 +120,8 @@ pub(in crate::command) enum Check {
     SharedHydratorBranch,
     /// A ProgressiveRollout is outside the principal's namespace, so it gates nothing. This needs permission to list those of all namespaces.
     RolloutNamespace,
+    /// A ProgressiveRollout without `spec.projects` selects Applications of several AppProjects, and so perhaps those of another team.
+    RolloutProjects,
     /// Deletions are waiting for confirmation.
     DeletionsHeld,
     /// Argo CD's `application.namespaces` excludes the namespaces of Applications.

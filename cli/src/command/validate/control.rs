@@ -12,6 +12,7 @@ use tiphys_model::object::ObjectExt as _;
 use tiphys_model::pattern::NamePattern;
 use tiphys_model::{AgentName, Kind, Object};
 use tiphys_principal::routing::{Destination, Mapping, Rule};
+use tiphys_rules::rollouts::policy::Rollout;
 
 use super::check::Check;
 use super::finding::{Affected, Finding, Findings};
@@ -20,7 +21,7 @@ use super::material::{
     check_trusted,
 };
 use super::snapshot::{ControlPlane, PARAMS, is_repository};
-use super::{clusters, controller, versions, without_git};
+use super::{admission, clusters, controller, versions, without_git};
 use crate::operator::names;
 
 const CA: SecretRemedies = SecretRemedies {
@@ -49,6 +50,7 @@ pub(super) fn check(control: &ControlPlane, now: Timestamp) -> Vec<Finding> {
     let ca = check_secrets(&mut findings, control);
     clusters::check(&mut findings, control, ca.as_deref());
     check_blocklist(&mut findings);
+    admission::check(&mut findings, control);
     check_argo_cd(&mut findings, control);
     check_agents(&mut findings, control);
     check_denials(&mut findings);
@@ -61,6 +63,7 @@ pub(super) fn check(control: &ControlPlane, now: Timestamp) -> Vec<Finding> {
     versions::check_fleet(&mut findings, control);
     check_repositories(&mut findings, control);
     check_rollouts(&mut findings);
+    check_rollout_projects(&mut findings);
     check_held_deletions(&mut findings);
     findings.all
 }
@@ -214,7 +217,7 @@ fn check_blocklist(findings: &mut Findings<'_>) {
         findings.error(
             Check::BlocklistEntry,
             format!("{at}: {entry:?} is not a fingerprint and has no effect"),
-            "write the SHA-256 of the certificate as 64 hexadecimal digits: `blocklist tls add FINGERPRINT`",
+            "write the SHA-256 of the certificate as 64 hexadecimal digits: `blocklist tls add FINGERPRINT`; for an agent, write NAME.removed",
         );
     }
 }
@@ -550,6 +553,22 @@ fn check_rollouts(findings: &mut Findings<'_>) {
             ),
             format!("create it in namespace {own}, from where it selects the Applications of all agents, and delete this one"),
         );
+    }
+}
+
+fn check_rollout_projects(findings: &mut Findings<'_>) {
+    let facts = findings.facts;
+    for object in facts.rollouts.iter().filter(|rollout| rollout.namespace() == facts.namespace) {
+        let rollout = Rollout::new(object.name(), jiff::Timestamp::default(), &object.data["spec"]);
+        let selected = facts.applications.iter().flatten().filter(|application| rollout.selects(application));
+        if let Some(span) = rollout.projects_warning(selected) {
+            let what = format!("ProgressiveRollout {} {span}", object.name());
+            findings.warn(
+                Check::RolloutProjects,
+                what,
+                "list the AppProjects that it may pin in its spec.projects",
+            );
+        }
     }
 }
 

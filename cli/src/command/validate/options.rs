@@ -77,6 +77,8 @@ pub(super) fn principal(settings: &principal_options::Settings) -> PrincipalOpti
         proxy: settings.proxy.is_some(),
         joins: settings.onboarding.enrolment,
         registers: settings.onboarding.client_certificate.is_some(),
+        admits_unregistered: !settings.onboarding.requires_registration
+            && settings.onboarding.client_certificate.is_none(),
     }
 }
 

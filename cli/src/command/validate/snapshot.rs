@@ -107,6 +107,8 @@ pub(super) struct PrincipalOptions {
     pub(super) joins: bool,
     /// True if the principal creates cluster Secrets for agents that log in.
     pub(super) registers: bool,
+    /// True if the principal is known to admit agents that have no cluster Secret, and get none.
+    pub(super) admits_unregistered: bool,
 }
 
 /// The state of the control plane's cluster, with the principal's options.

@@ -223,7 +223,7 @@ fn with_options(more: &[&str], all: &[&str]) -> Value {
     arguments(&[all, more].concat())
 }
 
-const PRINCIPAL: [&str; 2] = ["principal", "--auth=mtls:subject:CN=([^,]+)"];
+const PRINCIPAL: [&str; 3] = ["principal", "--auth=mtls:subject:CN=([^,]+)", "--require-registration"];
 const AGENT: [&str; 4] =
     ["agent", "--server-address=principal.example", "--agent-mode=managed", "--creds=mtls:any"];
 const SERVER: &str = "https://argocd-agent-resource-proxy:9090?agentName=edge-1";

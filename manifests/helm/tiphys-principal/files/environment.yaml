@@ -179,6 +179,9 @@
 - name: ARGOCD_PRINCIPAL_RESOURCE_PROXY_ADDRESS
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: principal.resource-proxy-address, optional: true}
+- name: TIPHYS_PRINCIPAL_REQUIRE_REGISTRATION
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: principal.require-registration, optional: true}
 - name: ARGOCD_PRINCIPAL_ENABLE_SELF_CLUSTER_REGISTRATION
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: principal.enable-self-cluster-registration, optional: true}

@@ -10,7 +10,7 @@ use tiphys_proto::messages::{Delivery, Query, Receipt, Receivers};
 use tonic::{Request, Response, Status};
 
 use super::MessageRelay;
-use crate::fleet::sessions::authenticator::Authenticator;
+use crate::fleet::admission::authenticator::Authenticator;
 
 /// Authenticates each call. The sender is always the agent of the call's token and certificate, and it needs a session, because
 /// only that has passed admission.

@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::PauseController;
 use crate::delivery::pause::agent_pauses::{FleetPauses, Pauses, document};
-use crate::fleet::sessions::authenticator::Authenticator;
+use crate::fleet::admission::authenticator::Authenticator;
 
 pub(crate) struct ControlService {
     authenticator: Authenticator,

@@ -1,9 +1,10 @@
 //! The CA that signs the agents' client certificates.
 
+use std::sync::Arc;
+
 use tiphys_core::process::clock;
 use tiphys_core::process::options::{KeyPair, Problem};
 use tiphys_core::security::auth_rule::AuthRule;
-use tiphys_core::security::blocklist::Blocklist;
 use tiphys_core::security::pki::{self, Ca, Certificate, Purpose};
 use tiphys_core::security::tls::TlsCredentials;
 use tiphys_kube::credentials::CredentialSources;
@@ -12,12 +13,13 @@ use tiphys_model::AgentName;
 use super::EnrolmentConfig;
 use super::metrics::OnboardingMetrics;
 use super::refusal::Refusal;
+use crate::fleet::admission::Admission;
 
 /// Signs client certificates with the CA from its Secret, for agents and for Argo CD.
 pub(crate) struct Authority {
     pub(super) config: EnrolmentConfig,
     pub(super) rule: AuthRule,
-    pub(super) blocklist: Blocklist,
+    pub(super) admission: Arc<Admission>,
     pub(super) metrics: OnboardingMetrics,
 }
 

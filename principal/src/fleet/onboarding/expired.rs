@@ -3,17 +3,20 @@
 //! TLS refuses such a certificate, so the agent connects like one that joins. It sends the certificate, and a request that is
 //! signed with the same key. The new certificate is for that key, so a copy of the request is useless to others.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use tiphys_admin::agent_registry::RefusalReason;
 use tiphys_core::process::clock;
 use tiphys_core::security::blocklist::Blocklist;
-use tiphys_core::security::pki::{self, Certificate, Usage};
+use tiphys_core::security::pki::{self, Certificate, ClientChain, Usage};
 use tiphys_model::argocd::label;
 use tiphys_proto::join::{CertificateResponse, RenewExpiredRequest};
 
 use super::authority::Authority;
 use super::refusal::Refusal;
+use crate::fleet::admission::Entrance;
 use crate::routing::clusters::Clusters;
 
 /// A certificate that the principal would accept if it had not expired.
@@ -29,7 +32,14 @@ impl Former {
     fn verify(chain: &[u8], trusted: &[u8], blocklist: &Blocklist, now: Timestamp) -> Result<Self, Refusal> {
         let end = pki::verify_despite_expiry(chain, trusted, Usage::Client, now).ok_or(Refusal::Untrusted)?;
         let certificate = Certificate::from_pem(chain).map_err(Refusal::Request)?;
-        blocklist.check(&certificate).map_err(Refusal::Revoked)?;
+        let all = |pem| Certificate::all_from_pem(pem).map_err(Refusal::Request);
+        let whole = ClientChain {
+            leaf: Arc::new(certificate.clone()),
+            intermediates: all(chain)?.into_iter().skip(1).collect(),
+            trusted: all(trusted)?.into(),
+            at: now.min(end),
+        };
+        blocklist.check(&whole).map_err(Refusal::Revoked)?;
         Ok(Self { certificate, end })
     }
 
@@ -61,12 +71,18 @@ impl Authority {
     ) -> Result<CertificateResponse, Refusal> {
         let now = clock::now();
         let trusted = self.read_bundle().await?;
-        let former =
-            Former::verify(request.certificate.as_bytes(), trusted.as_bytes(), &self.blocklist, now)?;
+        let former = Former::verify(
+            request.certificate.as_bytes(),
+            trusted.as_bytes(),
+            &self.admission.config.blocklist,
+            now,
+        )?;
         let old = &former.certificate;
-        let agent = self.agent_of(old).map_err(Refusal::NoAgentName)?;
+        let agent = self.rule.agent_of(old).map_err(Refusal::NoAgentName)?;
+        self.admission.admit(&agent, Entrance::Renewal(old))?;
         let allowed = clusters.duration_label(&agent, label::RENEW_EXPIRED_FOR).unwrap_or_default();
         if !former.is_renewable(allowed, now) {
+            self.admission.refuse(&agent, RefusalReason::CertificateExpired);
             return Err(Refusal::NotAllowed { agent, end: former.end });
         }
 

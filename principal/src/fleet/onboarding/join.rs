@@ -27,6 +27,7 @@ use super::authority::Authority;
 use super::join_tokens::{TokenKind, ValidToken, is_reserved};
 use super::refusal::Refusal;
 use super::{Enrolment, registration};
+use crate::fleet::admission::Entrance;
 
 /// Each refusal is delayed by this time, to slow down the guessing of tokens.
 const REFUSAL_DELAY: Duration = Duration::from_millis(200);
@@ -56,12 +57,14 @@ impl Enrolment {
     async fn enrol(&self, request: &JoinRequest) -> Result<CertificateResponse, Refusal> {
         let JoinRequest { agent, id, secret, request } = request;
         let token = self.join_tokens.find_valid(id, secret, agent, clock::now()).await?;
+        self.authority.admission.admit(&token.agent, Entrance::Join)?;
+        let has_lost_secret = self.registry.has_lost_secret(&token.agent);
         let ca = self.authority.read_ca().await?;
         let authorities = self.authority.read_ca_certificates().await?;
 
         // The certificate is dated after the last revocation of this agent. If this principal's clock were behind, that
         // revocation would otherwise cover the new certificate, too.
-        let revoked_until = self.authority.blocklist.revoked_until(&token.agent);
+        let revoked_until = self.authority.admission.config.blocklist.revoked_until(&token.agent);
         let earliest = revoked_until.and_then(|until| until.checked_add(Duration::from_millis(1)).ok());
         let mark = Purpose::Agent.since(earliest.unwrap_or_default().max(clock::now()));
         let name = token.agent.as_str();
@@ -75,6 +78,9 @@ impl Enrolment {
             self.join_tokens.consume(&token).await?;
             self.register(&token, &ca, &authorities).await
         };
+        if has_lost_secret {
+            self.registry.rejoin(&token.agent, &signed);
+        }
         tracing::info!(
             agent = %token.agent, token = id, fingerprint = signed.fingerprint, until = %signed.not_after,
             "agent joined"

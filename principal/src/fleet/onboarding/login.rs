@@ -16,8 +16,8 @@ use tiphys_proto::auth::{AuthRequest, AuthResponse, RefreshTokenRequest};
 use tiphys_sync::session::features::METADATA_KEY;
 use tonic::{Request, Response, Status};
 
+use crate::fleet::admission::authenticator::Authenticator;
 use crate::fleet::onboarding::registration::Registration;
-use crate::fleet::sessions::authenticator::Authenticator;
 use crate::fleet::sessions::{Agents, Login};
 
 /// The refusal of wrong credentials, or of a wrong authentication method, is delayed by this time, to slow down guessing.
@@ -37,7 +37,8 @@ pub(crate) struct AuthService {
 }
 
 impl AuthService {
-    /// Returns the agent that the credentials belong to. A refusal is logged, added to the recent errors, and delayed.
+    /// Returns the agent that the credentials belong to, if it is admitted. Wrong credentials are logged, added to the recent
+    /// errors, and answered after a delay.
     pub(crate) async fn check_credentials<T: Sync>(
         &self,
         request: &Request<T>,
@@ -45,7 +46,7 @@ impl AuthService {
         credentials: &BTreeMap<String, String>,
     ) -> Result<AgentName, Status> {
         let status = match self.authenticate_agent(request, method, credentials).await {
-            Ok(agent) => return Ok(agent),
+            Ok(agent) => return self.authenticator.admit(request, &agent).map(|()| agent),
             Err(status) => status,
         };
         let from = request.extensions().get::<Peer>().and_then(|peer| peer.address);
@@ -211,7 +212,7 @@ impl Authentication for AuthService {
     }
 
     /// Issues a new access token for a refresh token. If `--auth` or an option requires the client certificate to name the agent,
-    /// that is checked again. With passwords, the agent must still be in the file. Other credentials of the login are not checked.
+    /// that is checked again. The agent must still be admitted. Other credentials of the login are not checked.
     async fn refresh_token(
         &self,
         request: Request<RefreshTokenRequest>,
@@ -226,12 +227,7 @@ impl Authentication for AuthService {
         self.authenticator
             .check_certificate(&request, &subject.agent)
             .map_err(|status| self.report_refusal(&subject.agent, status))?;
-        if self.passwords.as_ref().is_some_and(|passwords| !passwords.has_user(subject.agent.as_str())) {
-            self.authenticator.count_refusal("credentials");
-            let status =
-                Status::unauthenticated("refresh token refused: the password file no longer has this user");
-            return Err(self.report_refusal(&subject.agent, status));
-        }
+        self.authenticator.admit(&request, &subject.agent)?;
         Ok(self.response(pair, token.clone(), env!("CARGO_PKG_VERSION").to_owned()))
     }
 }

@@ -22,7 +22,11 @@ pub(crate) struct OnboardingOptions {
     #[arg(long, env = "ARGOCD_PRINCIPAL_RESOURCE_PROXY_ADDRESS", value_name = "HOST:PORT")]
     #[arg(default_value = DEFAULT_PROXY_ADDRESS)]
     resource_proxy_address: String,
-    /// Create a cluster Secret for every agent that logs in
+    /// Refuse agents that have no cluster Secret; has no effect with --enable-self-cluster-registration
+    #[arg(long, env = "TIPHYS_PRINCIPAL_REQUIRE_REGISTRATION", action = ArgAction::Set, default_value = "false")]
+    require_registration: bool,
+
+    /// Create a cluster Secret for every agent that logs in, and has not had one before
     #[arg(long, env = "ARGOCD_PRINCIPAL_ENABLE_SELF_CLUSTER_REGISTRATION", action = ArgAction::Set)]
     #[arg(default_value = "false")]
     enable_self_cluster_registration: bool,
@@ -35,6 +39,8 @@ pub(crate) struct OnboardingOptions {
 pub struct OnboardingSettings {
     /// Whether agents can join with a token and renew their client certificates. It has no effect on a principal without TLS.
     pub enrolment: bool,
+    /// Whether an agent that has never had a cluster Secret is refused.
+    pub requires_registration: bool,
     /// The lifetime of the client certificates that the principal issues.
     pub lifetime: Duration,
     /// The name of the Secret with the CA that signs agents' certificates.
@@ -102,6 +108,7 @@ impl OnboardingOptions {
         };
         let settings = OnboardingSettings {
             enrolment: self.enable_join,
+            requires_registration: self.require_registration && !self.enable_self_cluster_registration,
             lifetime: self.agent_certificate_lifetime,
             ca_secret: ca_secret.to_owned(),
             proxy_address: self.resource_proxy_address,
@@ -117,6 +124,7 @@ mod tests {
 
     fn options() -> OnboardingOptions {
         OnboardingOptions {
+            require_registration: false,
             enable_join: true,
             agent_certificate_lifetime: Duration::from_secs(3600),
             resource_proxy_address: "proxy:9090".to_owned(),

@@ -8,6 +8,8 @@ use tiphys_model::AgentName;
 use tiphys_model::argocd::label;
 use tonic::{Code, Status};
 
+use crate::fleet::admission::NotAdmitted;
+
 const UNDECLARED: &str = "the token is not known: its Secret at the control plane is missing, is invalid, or has the \
                           tokenHash of another token; see `tiphys agent token list` and the principal's log";
 
@@ -60,6 +62,8 @@ pub(super) enum Refusal {
     Untrusted,
     #[error("{0}: join with a token")]
     Revoked(RevokedCertificate),
+    #[error(transparent)]
+    NotAdmitted(#[from] NotAdmitted),
     #[error("the request is not signed with the key of the expired certificate")]
     OtherKey,
     /// The label that allows the renewal of an expired certificate is missing, or its duration is over.
@@ -111,6 +115,7 @@ impl Refusal {
             Self::CertificateExpired => ("ended", Code::Unauthenticated),
             Self::Untrusted => ("untrusted", Code::Unauthenticated),
             Self::Revoked(_) => ("revoked", Code::Unauthenticated),
+            Self::NotAdmitted(_) => ("not-admitted", Code::FailedPrecondition),
             Self::OtherKey => ("other-key", Code::Unauthenticated),
             Self::NotAllowed { .. } => ("not-allowed", Code::PermissionDenied),
             Self::NoAgentName(_) => ("not-agents", Code::PermissionDenied),

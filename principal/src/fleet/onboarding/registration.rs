@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::fleet::sessions::authenticator::Authenticator;
+use crate::fleet::admission::authenticator::Authenticator;
 
 /// How many times writing a cluster Secret is tried in all, if each attempt conflicts with another client's write.
 const ATTEMPTS: usize = 5;

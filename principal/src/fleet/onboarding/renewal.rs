@@ -1,9 +1,6 @@
 //! Renews an agent's client certificate. The agent authenticates with its current one.
 
 use tiphys_core::process::clock;
-use tiphys_core::security::auth_rule::{self, AuthRule};
-use tiphys_core::security::pki::{Certificate, Purpose};
-use tiphys_model::AgentName;
 use tiphys_net::transport::Peer;
 use tiphys_proto::join::renewal_server::Renewal;
 use tiphys_proto::join::{CertificateResponse, RenewRequest};
@@ -11,6 +8,7 @@ use tonic::{Request, Response, Status};
 
 use super::authority::Authority;
 use super::refusal::Refusal;
+use crate::fleet::admission::Entrance;
 
 impl Authority {
     /// Signs a certificate signing request with the names of the valid certificate that `peer` has connected with.
@@ -19,7 +17,8 @@ impl Authority {
         if !current.is_valid_at(clock::now()) {
             return Err(Refusal::CertificateExpired);
         }
-        let agent = self.agent_of(current).map_err(Refusal::NoAgentName)?;
+        let agent = self.rule.agent_of(current).map_err(Refusal::NoAgentName)?;
+        self.admission.admit(&agent, Entrance::Renewal(current))?;
 
         let name = current.common_name.clone().unwrap_or_default();
         let ca = self.read_ca().await?;
@@ -31,16 +30,6 @@ impl Authority {
             "certificate renewed"
         );
         Ok(CertificateResponse { certificate, authorities, warning: String::new() })
-    }
-
-    /// Returns the agent that a certificate belongs to: by the rule of `--auth` if that is mTLS, and otherwise by the
-    /// common name. Fails for a certificate that was not issued for an agent.
-    pub(super) fn agent_of(&self, certificate: &Certificate) -> Result<AgentName, auth_rule::Error> {
-        if matches!(self.rule, AuthRule::Mtls { .. }) {
-            return self.rule.name_in_certificate(Some(certificate));
-        }
-        certificate.check_purpose(Purpose::Agent)?;
-        Ok(AgentName::new(certificate.common_name.as_deref().unwrap_or_default())?)
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
 use jiff::Timestamp;
-use tiphys_admin::agent_registry::{Entries, Entry, Outage, Refusal};
+use tiphys_admin::agent_registry::{Entries, Entry, Outage, Refusal, RefusalReason, Succession};
 use tiphys_model::AgentName;
 use tiphys_model::versions::Versions;
 
@@ -27,12 +27,18 @@ pub(super) enum Edit {
     Versions(Versions),
     /// The cluster with this UID takes the agent's name from another cluster.
     Replace(String),
+    /// Revokes the certificates of the clusters that have had the name before.
+    Succeed(Succession),
+    /// The agent has a cluster Secret, or has just lost it.
+    Register,
+    /// A cluster has joined under a name whose cluster Secret was deleted.
+    Rejoin,
     Refuse(Refusal),
     /// Writes a lost entry again, unless a new one has been written since.
     Restore(Box<Entry>),
     /// Changes nothing, but has the entry written with the cluster that the legacy ConfigMap names for it.
     Import,
-    /// Removes the entry, so that another cluster may use the agent's name.
+    /// Forgets the cluster, so that another cluster may use the agent's name.
     Forget,
 }
 
@@ -53,20 +59,23 @@ impl Edit {
             Self::Versions(versions) if entry.accepted => entry.versions.clone_from(versions),
             // These alone must not make an entry: it would never be forgotten, and would keep a lost one from being restored.
             Self::Disconnect(_) | Self::Reconnect(_) | Self::Versions(_) => {}
-            Self::Replace(cluster) => {
-                let former = entry.cluster.replace(cluster.clone());
-                if let Some(former) = former
-                    && former != *cluster
-                {
-                    entry.replaced = Some(former);
-                    entry.versions = Versions::default();
-                }
-                entry.replace_until = None;
+            Self::Replace(cluster) => entry.replace_by(cluster),
+            Self::Succeed(succession) => entry.succession = Some(*succession),
+            Self::Register => {
+                entry.registered = true;
+                entry.refused.take_if(|it| {
+                    matches!(it.reason, RefusalReason::SecretGone | RefusalReason::NotRegistered)
+                });
+            }
+            Self::Rejoin => {
+                entry.free_name();
+                entry.registered = false;
+                entry.refused = None;
             }
             Self::Refuse(refusal) => entry.refused = Some(refusal.clone()),
             Self::Restore(lost) if *entry == Entry::default() => entry.clone_from(lost),
             Self::Restore(_) | Self::Import => {}
-            Self::Forget => *entry = Entry::default(),
+            Self::Forget => entry.free_name(),
         }
     }
 }

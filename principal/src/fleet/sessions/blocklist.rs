@@ -46,7 +46,7 @@ impl BlocklistMetrics {
                 None => tracing::warn!(
                     config_map = NAME,
                     key,
-                    "entry ignored: a key is the SHA-256 of a certificate, 64 hexadecimal digits, or an agent with a time"
+                    "entry ignored: a key is the SHA-256 of a certificate, 64 hexadecimal digits, or AGENT.removed, or AGENT.TIME"
                 ),
             }
         }

@@ -204,6 +204,17 @@ impl SessionHandle {
 }
 
 impl Agent {
+    /// Ends the agent's session with this principal and its tunnel to it, as far as it has them.
+    pub(crate) fn disconnect(&self) {
+        let session = self.session.lock();
+        if let Some(live) = &session.active {
+            live.cancel.cancel();
+        }
+        if let Some(tunnel) = &session.tunnel {
+            tunnel.cancel.cancel();
+        }
+    }
+
     /// Returns when the agent's session with this principal began, or `None` if it is not connected here.
     pub(crate) fn connected_since(&self) -> Option<Timestamp> {
         self.session.lock().active.as_ref().map(|live| live.since)

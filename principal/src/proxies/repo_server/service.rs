@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status};
 
 use super::in_use::InUse;
 use super::{Error, RepoServer};
-use crate::fleet::sessions::authenticator::Authenticator;
+use crate::fleet::admission::authenticator::Authenticator;
 
 /// Size limit of a query, in bytes. A cluster with 5,000 CRDs needs half of it.
 const MAX_QUERY: usize = 1 << 20;

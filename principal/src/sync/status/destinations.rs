@@ -100,11 +100,11 @@ impl Component for Destinations {
         }
     }
 
-    /// Updates the former names of the agent's cluster. With destination-based mapping, also resets the status of the
-    /// Applications whose destinations lead nowhere after this change of its cluster Secrets.
+    /// Updates the former names of the agent's cluster. Also resets the status of the Applications whose destinations lead
+    /// nowhere after this change of its cluster Secrets.
     fn on_cluster(&self, agent: &AgentName) {
         self.update_former_names(agent);
-        if !self.inventory.mapping().by_destination {
+        if !self.inventory.mapping().by_destination && self.inventory.mapping().clusters.has(agent) {
             return;
         }
         // The Secret of an autonomous agent, or of one that has not connected yet, was only added or changed.
@@ -142,8 +142,19 @@ impl Destinations {
             {
                 Destination::no_such_name(agent.as_str())
             }
+            Destination::Agent(agent) if self.is_deleted_without_cluster(application, &agent) => {
+                Destination::no_such_name(agent.as_str())
+            }
             found => found,
         }
+    }
+
+    /// Returns true if an Application is being deleted while its agent's cluster Secret is gone, as ApplicationSets do then. The
+    /// deletion must not wait for the agent, or it would remove the workload when a pruned Secret is restored.
+    fn is_deleted_without_cluster(&self, application: &Object, agent: &AgentName) -> bool {
+        application.is_deleting()
+            && self.registry.has_lost_secret(agent)
+            && !self.inventory.mapping().is_for_direct_cluster(application)
     }
 
     /// Returns true if users have changed an Application's destination from the agent's cluster to another one.
@@ -231,11 +242,7 @@ impl Destinations {
         };
         match self.destination(new) {
             Destination::Nowhere(why) => {
-                // After a restart, an argocd-agent without a cluster Secret is unknown until it connects. So a deletion is
-                // ended only if the Application has no agent at all, or was found invalid before.
-                let was_invalid = || is_marked(new) || self.why_unrouted(new).is_some();
-                let must_end_deletion = new.is_deleting() && (after.is_none() || was_invalid());
-                if is_new_destination || must_end_deletion {
+                if is_new_destination || self.may_end_deletion(new) {
                     self.report_unrouted(new, Some(why));
                 }
             }
@@ -250,6 +257,20 @@ impl Destinations {
             }
             Destination::Agent(_) | Destination::Other | Destination::Unread => {}
         }
+    }
+
+    /// Returns true if an Application is being deleted, and a destination that leads nowhere can be believed.
+    ///
+    /// After a restart, an argocd-agent without a cluster Secret is unknown until it connects. So the Application must have no
+    /// agent at all, or one that has lost its Secret, or must have been found invalid before.
+    fn may_end_deletion(&self, application: &Object) -> bool {
+        if !application.is_deleting() {
+            return false;
+        }
+        let owner = self.inventory.mapping().owner_of_original(application);
+        owner.is_none_or(|agent| self.registry.has_lost_secret(&agent))
+            || is_marked(application)
+            || self.why_unrouted(application).is_some()
     }
 
     /// Returns the agents that may still have a copy of an Application whose destination leads nowhere.
@@ -331,9 +352,7 @@ impl Destinations {
         self.is_ready.store(true, Ordering::Relaxed);
         // An earlier process may have had another mapping, or may have ended before it finished a deletion.
         for application in self.inventory.application_store().all() {
-            if !self.inventory.mapping().by_destination
-                || (application.is_deleting() && is_marked(&application))
-            {
+            if !self.inventory.mapping().by_destination || self.may_end_deletion(&application) {
                 self.report_invalid(&application);
             }
         }

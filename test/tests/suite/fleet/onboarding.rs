@@ -10,6 +10,7 @@ use tiphys_test::installation::{Edge, Installation, ServedCluster, Servers, relo
 
 use crate::harness::fleet::Fleet;
 
+mod admission;
 mod declared;
 mod joining;
 mod revocation;

@@ -35,7 +35,19 @@ pub(super) fn cases() -> Vec<Case> {
     let old = Ca::generate("old", past, DAY).unwrap();
     let ca = |data: Value| Change(Control, "secret", "argocd-agent-ca", json!({"data": data}));
     let with = with_options;
+    let mut token = named("Secret", "tiphys-join-token-stores");
+    token["metadata"]["labels"] = json!({"tiphys.io/join-tokens": "true"});
+    token["stringData"] =
+        json!({"agentPattern": "/store-[0-9]+/", "tokenHash": "a".repeat(64), "expires": future});
     vec![
+        (Create(Control, "secret", token), "token-pattern", "/store-[0-9]+/", "with ^", &[]),
+        (
+            Change(Control, "deployment", "argocd-agent-principal", with(&[], &PRINCIPAL[..2])),
+            "registration-optional",
+            "without a cluster Secret",
+            "--require-registration",
+            &[],
+        ),
         (
             ca(json!({"tls.key": b64(b"rubbish")})),
             "key-unreadable",

@@ -42,7 +42,7 @@ impl Logging {
 const COMPONENTS: [(&str, &str); 16] = [
     ("grpc-event", "tiphys_sync::session"),
     ("grpc-event", "tiphys_net::transport"),
-    ("grpc-event", "tiphys_principal::fleet::sessions::authenticator"),
+    ("grpc-event", "tiphys_principal::fleet::admission::authenticator"),
     ("grpc-event", "tiphys_principal::app"),
     ("grpc-event", "tiphys_principal::fleet::onboarding::login"),
     ("grpc-event", "tiphys_agent::fleet::sessions"),

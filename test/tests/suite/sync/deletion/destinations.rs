@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
+use tiphys_admin::agent_registry;
 use tiphys_admin::held_deletion::{KNOWN_ORIGINALS, Reason};
 use tiphys_model::Kind;
 use tiphys_test::installation::resources;
@@ -31,6 +32,21 @@ async fn register(stage: &Stage, agent: Option<&str>, name: &str, server: &str) 
         "stringData": {"name": name, "server": server},
     });
     secrets(stage).create(&PostParams::default(), &serde_json::from_value(secret).unwrap()).await.unwrap();
+}
+
+/// Gives the agent a second cluster Secret, with which it is admitted when it loses that of [`register`].
+async fn register_own_name(stage: &Stage) {
+    let labels = json!({"argocd.argoproj.io/secret-type": "cluster", "argocd-agent.argoproj-labs.io/agent-name": AGENT});
+    let secret = json!({"metadata": {"name": "own-name", "labels": labels}, "stringData": {"name": AGENT}});
+    secrets(stage).create(&PostParams::default(), &serde_json::from_value(secret).unwrap()).await.unwrap();
+}
+
+/// Does what `tiphys agent approve` does for an agent that has lost its cluster Secret.
+async fn approve_without_secret(stage: &Stage) {
+    let maps = Api::namespaced(stage.fleet.control.client(), &stage.fleet.namespace);
+    let agent = AGENT.parse().unwrap();
+    Fleet::until("the refusal", async || agent_registry::read(&maps, &agent).await.unwrap().refused).await;
+    agent_registry::update(&maps, &agent, |entry| entry.registered = false).await.unwrap();
 }
 
 /// Changes the agent that the Secret of [`register`] names.
@@ -98,6 +114,7 @@ async fn cluster_secret_of_another_agent_moves_no_copy() {
     for (name, _) in APPLICATIONS {
         merge(&stage.originals(), name, json!({"spec": {"destination": {"name": "Team Edge"}}})).await;
     }
+    register_own_name(&stage).await;
     stage.remember().await;
     for agent in [json!("egde"), Value::Null] {
         label(&stage, agent).await;
@@ -126,6 +143,7 @@ async fn changed_cluster_secret_withdraws_no_repository() {
     rename(&stage, "Team Edge").await;
     stage.until_held(0, Reason::NotServed).await;
     secrets(&stage).delete("another-cluster", &DeleteParams::default()).await.unwrap();
+    approve_without_secret(&stage).await;
     stage.until_held(2, Reason::NotServed).await;
     stage.until_followed().await;
     stage.assert_cluster_unchanged().await;
@@ -301,7 +319,7 @@ async fn without_comparisons() -> Stage {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deletion_reaches_the_copy_of_a_removed_cluster() {
+async fn deletion_reaches_a_removed_cluster_when_it_is_back() {
     let stage = without_comparisons().await;
     register(&stage, Some(AGENT), "Team Edge", "https://edge.example.com").await;
     lead_to(&stage, json!({"name": "Team Edge"})).await;
@@ -309,6 +327,8 @@ async fn deletion_reaches_the_copy_of_a_removed_cluster() {
     secrets(&stage).delete("another-cluster", &DeleteParams::default()).await.unwrap();
     until_invalid(&stage, "there are no clusters with this name: Team Edge").await;
     delete(&stage.originals(), NAME).await;
+    Fleet::until_gone(&stage.originals(), NAME).await;
+    register_own_name(&stage).await;
     Fleet::until_gone(&stage.copies(), NAME).await;
     assert_eq!(stage.controller.deleted_workloads(), [""; 0], "deleted workloads");
 }

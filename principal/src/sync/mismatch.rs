@@ -14,6 +14,7 @@ use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Kind, Mode, Object, SourceUid};
 
 use crate::earlier_releases;
+use crate::fleet::admission::displaced;
 use crate::fleet::registry::AgentRegistry;
 use crate::routing::mapping::is_copy_of_agents;
 use crate::sync::deletion::ledger::DeletionLedger;
@@ -110,8 +111,8 @@ impl Mismatch {
     }
 }
 
-/// Refuses a cluster that may not use the agent's name, whose `entry` in the registry names another one. The cluster
-/// that was replaced last stays refused, even if the cluster Secret allows replacements.
+/// Refuses a cluster that may not use the agent's name, whose `entry` in the registry names another one. A cluster
+/// that was replaced stays refused, even if the cluster Secret allows replacements.
 fn other_cluster(
     agent: &AgentName,
     entry: &Entry,
@@ -122,29 +123,20 @@ fn other_cluster(
     if entry.admits(&cluster, clock::now()) {
         return None;
     }
-    let known = entry.cluster.clone()?;
-    if entry.replaced.as_ref() == Some(&cluster) {
+    if entry.is_predecessor(&cluster) {
         return Some(Mismatch::ReplacedCluster { agent: agent.clone(), cluster });
     }
     if registry.is_replaceable(agent) {
         return None;
     }
+    let known = entry.cluster.clone()?;
     Some(Mismatch::AnotherCluster { agent: agent.clone(), cluster, known })
-}
-
-/// Returns the message for operators about the cluster with the UID `former`, which has lost the agent's name and still runs.
-fn displaced(agent: &AgentName, former: &str) -> String {
-    format!(
-        "another cluster has taken the name {agent} from one whose agent still runs (the UID of its namespace kube-system is \
-         {former}): that one is refused, and keeps its workloads. If this is intended, uninstall its agent. To go back, stop the \
-         agent of the new cluster, wait until `tiphys status` shows {agent} as refused, and run `tiphys agent approve {agent}`"
-    )
 }
 
 /// Decides whether an agent that is authenticated already may begin a session. It refuses one whose mode, options or cluster do
 /// not fit this control plane, before either side can overwrite or delete the other's resources.
 #[derive(Debug)]
-pub(crate) struct Admission {
+pub(crate) struct MismatchCheck {
     pub(crate) inventory: Arc<Inventory>,
     pub(crate) ledger: Arc<DeletionLedger>,
     pub(crate) registry: Arc<AgentRegistry>,
@@ -152,7 +144,7 @@ pub(crate) struct Admission {
     pub(crate) principal_uid: String,
 }
 
-impl Admission {
+impl MismatchCheck {
     /// Checks an authenticated agent against the `claims` that it makes about its cluster. argocd-agent and older releases make
     /// none: they are refused only if they are managed, and the control plane has copies from their time in autonomous mode.
     ///

@@ -1,16 +1,24 @@
-//! Authenticates each request by its token and by the client certificate of its connection.
+//! Authenticates each request by its token and by the client certificate of its connection, and asks whether its agent is
+//! admitted.
+
+use std::sync::Arc;
 
 use prometheus::IntCounterVec;
+use tiphys_admin::agent_registry::RefusalReason;
 use tiphys_core::security::auth_rule::AuthRule;
 use tiphys_core::security::token::{Issuer, Subject};
 use tiphys_model::AgentName;
 use tiphys_net::transport::Peer;
+use tiphys_sync::session::features::METADATA_KEY;
 use tonic::{Code, Request, Status};
+
+use super::{Admission, Entrance};
 
 #[derive(Clone)]
 pub(crate) struct Authenticator {
     pub(crate) issuer: Issuer,
     pub(crate) rule: AuthRule,
+    pub(crate) admission: Arc<Admission>,
     /// If a client certificate is sent, its common name must be the agent's name, even if the authentication method does not use
     /// certificates. A request without one passes. With mTLS, the name is always checked and this has no effect.
     pub(crate) match_subject: bool,
@@ -24,7 +32,7 @@ impl Authenticator {
     }
 
     /// Authenticates a request: verifies its access token, and checks that the connection's client certificate names the
-    /// same agent if mTLS or `match_subject` demands that. Returns the agent and its mode.
+    /// same agent if mTLS or `match_subject` demands that. Returns the agent and its mode, if it is admitted.
     #[allow(clippy::result_large_err, reason = "tonic's own error type")]
     pub(crate) fn identify<T>(&self, request: &Request<T>) -> Result<Subject, Status> {
         let token = request
@@ -41,7 +49,25 @@ impl Authenticator {
             .map_err(|error| Status::unauthenticated(format!("access token refused: {error}")))
             .inspect_err(|_| self.count_refusal("token"))?;
         self.check_certificate(request, &verified.subject.agent)?;
+        self.admit(request, &verified.subject.agent)?;
         Ok(verified.subject)
+    }
+
+    /// Refuses an authenticated agent that is not admitted, and counts the refusal.
+    #[allow(clippy::result_large_err, reason = "tonic's own error type")]
+    pub(crate) fn admit<T>(&self, request: &Request<T>, agent: &AgentName) -> Result<(), Status> {
+        let certificate = request.extensions().get::<Peer>().and_then(|peer| peer.certificate.as_deref());
+        let Err(refusal) = self.admission.admit(agent, Entrance::Request(certificate)) else { return Ok(()) };
+        let (cause, code) = if refusal.reason == RefusalReason::PasswordWithdrawn {
+            ("credentials", Code::Unauthenticated)
+        } else if request.metadata().contains_key(METADATA_KEY) {
+            ("not-admitted", Code::FailedPrecondition)
+        } else {
+            // With most other codes, a refused argocd-agent considers itself connected until it restarts.
+            ("not-admitted", Code::Unavailable)
+        };
+        self.count_refusal(cause);
+        Err(Status::new(code, refusal.to_string()))
     }
 
     /// Refuses a client certificate that names another agent, if mTLS or `match_subject` demands that, and counts the refusal.

@@ -1,0 +1,63 @@
+//! `agent approve`: admits an agent that the principal refuses.
+
+use tiphys_admin::agent_registry::{self, Entry, RefusalReason};
+use tiphys_model::AgentName;
+
+use crate::failure::{Failure, OrFail as _, Remedy as _};
+use crate::operator::{Consent, DryRun, Site, blocklist, refusal};
+use crate::output;
+
+const UNREADABLE: &str = "cannot read the registry of agents";
+
+/// Admits an agent that was removed, or whose cluster was rebuilt or has moved, after the user has consented. Fails if it has no
+/// refusal that an approval can lift. A dry run neither asks nor writes.
+pub(super) async fn run(
+    site: &Site,
+    name: &AgentName,
+    consent: Consent,
+    dry_run: DryRun,
+) -> Result<(), Failure> {
+    let entry = agent_registry::read(&site.api(), name).await.or_fail(UNREADABLE)?;
+    let lacks_secret = entry.refused.is_some_and(|refusal| refusal.reason == RefusalReason::SecretGone);
+    let is_removed = blocklist::is_removed(site, name).await;
+    if lacks_secret || matches!(is_removed, Ok(true)) {
+        return admit_again(site, name, consent, dry_run).await;
+    }
+    let found = refusal::find(site, name).await.or_fail(UNREADABLE)?;
+    if found.is_none() {
+        // The approval of a cluster needs no permission for the blocklist.
+        is_removed?;
+    }
+    let found = found.or_fail(format!("agent {name} waits for no approval")).remedy(
+        "if the agent of the former cluster still runs, stop it; `tiphys status` then shows the new one as refused",
+    )?;
+    refusal::approve(site, name, found, consent, dry_run.dry_run).await
+}
+
+/// Lets a name connect like one that was never removed, and has never had a cluster Secret.
+async fn admit_again(
+    site: &Site,
+    name: &AgentName,
+    consent: Consent,
+    dry_run: DryRun,
+) -> Result<(), Failure> {
+    if dry_run.dry_run {
+        return output::finish(&format!("would admit the name {name} again"));
+    }
+    consent
+        .obtain(&format!(
+            "this lets any cluster with valid credentials for the removed agent {name} in again"
+        ))
+        .await?;
+    blocklist::admit_name(site, name, dry_run).await?;
+    let forget_secret = |entry: &mut Entry| {
+        entry.registered = false;
+        entry.refused = None;
+    };
+    agent_registry::update(&site.api(), name, forget_secret)
+        .await
+        .or_fail("cannot write the registry of agents")?;
+    output::finish(&format!(
+        "agent {name} may connect again, unless its certificate is revoked, or it lacks a cluster Secret under --require-registration"
+    ))
+}
