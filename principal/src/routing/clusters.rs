@@ -309,9 +309,9 @@ impl Clusters {
         self.0.read().of_agent(agent).next().is_some()
     }
 
-    /// Returns when the agent's oldest cluster Secret was created.
-    pub(crate) fn registered_at(&self, agent: &AgentName) -> Option<Time> {
-        self.0.read().of_agent(agent).filter_map(|cluster| cluster.created.clone()).min()
+    /// Returns true if the agent has a cluster Secret that was not created after this time.
+    pub(crate) fn has_since(&self, agent: &AgentName, time: &Time) -> bool {
+        self.0.read().of_agent(agent).any(|cluster| cluster.created.as_ref() <= Some(time))
     }
 
     /// Returns the agent of each cluster Secret that has one. An agent with several Secrets appears several times.

@@ -251,21 +251,25 @@ impl Mapping {
             self.route_by_namespace(application)
         };
         match found {
-            Destination::Agent(agent) if self.was_deleted_without_cluster(application, &agent) => {
-                Destination::Nowhere(format!(
-                    "the application was deleted while agent {agent} had no cluster Secret"
-                ))
+            Destination::Agent(agent) if application.is_deleting() && self.clusters.has(&agent) => {
+                self.route_to_registered(application, agent)
             }
             found => found,
         }
     }
 
-    /// Returns true if an Application's deletion is older than its cluster's Secret. An ApplicationSet has probably answered the
-    /// loss of that Secret, whose return must not remove the workload.
-    fn was_deleted_without_cluster(&self, application: &Object, agent: &AgentName) -> bool {
-        let Some(deleted) = &application.metadata.deletion_timestamp else { return false };
-        self.clusters.registered_at(agent).is_some_and(|registered| *deleted < registered)
-            && !self.is_for_direct_cluster(application)
+    /// Returns where an Application of an agent leads that has a cluster Secret, or has had one.
+    ///
+    /// A deletion reaches such a cluster only with a Secret from before it. An ApplicationSet answers a pruned Secret by
+    /// deleting its Applications, and the Secret's return must not remove their workloads.
+    pub(crate) fn route_to_registered(&self, application: &Object, agent: AgentName) -> Destination {
+        let Some(deleted) = &application.metadata.deletion_timestamp else {
+            return Destination::Agent(agent);
+        };
+        if self.clusters.has_since(&agent, deleted) || self.is_for_direct_cluster(application) {
+            return Destination::Agent(agent);
+        }
+        Destination::Nowhere(format!("the application was deleted while agent {agent} had no cluster Secret"))
     }
 
     /// Returns the cluster that an Application's destination names, unless its copy could collide with another one there.
@@ -359,6 +363,16 @@ impl Mapping {
             return None;
         }
         self.agent_of_application(application)
+    }
+
+    /// Returns true if a managed agent's status may be written to an original. Each attempt to write has to ask, because a user
+    /// may have changed the destination since the status has arrived.
+    pub(crate) fn takes_status_from(&self, original: &Object, agent: &AgentName) -> bool {
+        if self.by_destination {
+            return self.owner_of_original(original).as_ref() == Some(agent);
+        }
+        // In the agent's own namespace, an Application gets its status even if it is no longer sent.
+        self.rule_allows(Rule::NamesAgent, Kind::Application, original, agent, None)
     }
 
     /// Returns the agent, managed or autonomous, on whose cluster an Application runs. Copies from an autonomous agent
@@ -505,199 +519,4 @@ impl Mapping {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::BTreeMap;
-
-    use k8s_openapi::ByteString;
-    use k8s_openapi::api::core::v1::Secret;
-    use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-    use serde_json::json;
-
-    use super::*;
-    use crate::routing::cluster_references::translate;
-
-    #[test]
-    fn unlabelled_cluster_secret_belongs_to_its_agent() {
-        let labels = BTreeMap::from([(label::SECRET_TYPE.to_owned(), "cluster".to_owned())]);
-        let secret = |name: &str, server: &str| {
-            let data = [("name", name), ("server", server)]
-                .map(|(key, text)| (key.to_owned(), ByteString(text.into())));
-            Secret {
-                metadata: ObjectMeta {
-                    name: Some(name.into()),
-                    labels: Some(labels.clone()),
-                    ..Default::default()
-                },
-                data: Some(data.into()),
-                ..Default::default()
-            }
-        };
-        let own = "https://proxy:9090?agentName=edge-1";
-        let mapping = Mapping {
-            clusters: Clusters::from_secrets(&[secret("edge-1", own), secret("office", "https://office")]),
-            ..Mapping::for_tests()
-        };
-        let leads_to_agent = |destination: Value| {
-            let application = json!({"metadata": {"name": "shop", "namespace": "edge-1"}, "spec": {"destination": destination}});
-            matches!(
-                mapping.destination(&serde_json::from_value(application).unwrap()),
-                Destination::Agent(_)
-            )
-        };
-        assert!(leads_to_agent(json!({"name": "edge-1"})));
-        assert!(leads_to_agent(json!({"server": own})));
-        assert!(!leads_to_agent(json!({"name": "office"})));
-        assert!(!leads_to_agent(json!({"server": "https://office"})));
-    }
-
-    #[test]
-    fn project_may_use_a_cluster_by_any_of_its_secrets() {
-        let secret = |name: &str, project: &str| {
-            let data = [("name", name), ("server", &format!("https://{name}")), ("project", project)]
-                .map(|(key, text)| (key.to_owned(), ByteString(text.into())));
-            Secret {
-                metadata: ObjectMeta {
-                    name: Some(name.into()),
-                    labels: Some([(label::AGENT_NAME.to_owned(), "edge".to_owned())].into()),
-                    ..Default::default()
-                },
-                data: Some(data.into()),
-                ..Default::default()
-            }
-        };
-        let mapping = Mapping {
-            by_destination: true,
-            clusters: Clusters::from_secrets(&[secret("a-copy", ""), secret("first", "shop")]),
-            ..Mapping::for_tests()
-        };
-        let edge = AgentName::new("edge").unwrap();
-        // The destinations on the cluster, if it gets the project.
-        let sent = |name: &str, destinations: Value| {
-            let spec =
-                json!({"destinations": destinations, "permitOnlyProjectScopedClusters": name == "shop"});
-            let project = json!({"metadata": {"name": name, "namespace": "argocd"}, "spec": spec});
-            let project: Object = serde_json::from_value(project).unwrap();
-            let mut there = project.field("spec")?.as_object()?.clone();
-            translate(&mut there, &mapping.names_in(&project, &edge), &ClusterNames::in_cluster());
-            mapping.project_matches(&project, &edge).then(|| there["destinations"].clone())
-        };
-        let everywhere =
-            json!({"name": "in-cluster", "server": "https://kubernetes.default.svc", "namespace": "*"});
-        for named in [
-            json!({"name": "first", "namespace": "*"}),
-            json!({"name": "a-copy", "namespace": "*"}),
-            json!({"server": "https://first", "namespace": "*"}),
-            json!({"server": "https://a-copy", "namespace": "*"}),
-            json!({"name": "!a-copy", "namespace": "*"}),
-        ] {
-            for project in ["shop", "other"] {
-                assert_eq!(sent(project, json!([named])), Some(json!([everywhere])), "{named}");
-            }
-        }
-        let denied = json!([{"name": "*", "namespace": "*"}, {"name": "!first", "namespace": "*"}, {"name": "!a-copy", "namespace": "*"}]);
-        assert_eq!(sent("other", denied), None);
-    }
-
-    #[test]
-    fn rules_for_in_cluster_apply_to_agents() {
-        let (edge, clusters) = (AgentName::new("edge").unwrap(), Clusters::default());
-        let own = "https://kubernetes.default.svc";
-        let account = |server: &str, name: &str| json!({"server": server, "namespace": "*", "defaultServiceAccount": name});
-        let sent = |is_called_in_cluster: bool, windows: Value, accounts: Value| {
-            let mapping = Mapping { clusters: clusters.clone(), ..Mapping::for_tests() };
-            let spec = json!({"syncWindows": windows, "destinationServiceAccounts": accounts});
-            let project = json!({"metadata": {"name": "shop", "namespace": "argocd"}, "spec": spec});
-            let project: Object = serde_json::from_value(project).unwrap();
-            let mut there = project.field("spec").unwrap().as_object().unwrap().clone();
-            let names = ClusterNames { is_called_in_cluster, ..mapping.names_in(&project, &edge) };
-            translate(&mut there, &names, &ClusterNames::in_cluster());
-            Value::Object(there)
-        };
-        let freeze = |cluster: &str| json!({"kind": "deny", "clusters": [cluster]});
-        for named in ["in-cluster", own] {
-            let (windows, accounts) = (json!([freeze(named)]), json!([account(own, "deployer")]));
-            assert_eq!(
-                sent(true, windows.clone(), accounts.clone()),
-                json!({"syncWindows": [freeze("in-cluster")], "destinationServiceAccounts": [account("*", "deployer")]})
-            );
-            assert_eq!(sent(false, windows, accounts), json!({}), "this is the control plane's own cluster");
-        }
-        // Rules that name the agent's cluster come first.
-        let allowed = |cluster: &str, schedule: &str| json!({"kind": "allow", "schedule": schedule, "clusters": [cluster]});
-        assert_eq!(
-            sent(
-                true,
-                json!([allowed("in-cluster", "day"), allowed("edge", "night")]),
-                json!([account(own, "first"), account("https://proxy?agentName=edge", "second")])
-            ),
-            json!({
-                "syncWindows": [allowed("in-cluster", "night")],
-                "destinationServiceAccounts": [account("*", "second"), account("*", "first")],
-            })
-        );
-    }
-
-    #[test]
-    fn cluster_secret_of_two_agents_leads_nowhere() {
-        let data = [("name", "site-2"), ("server", "https://proxy:9090?agentName=edge-2")]
-            .map(|(key, text)| (key.to_owned(), ByteString(text.into())));
-        let secret = Secret {
-            metadata: ObjectMeta {
-                name: Some("copied".into()),
-                labels: Some([(label::AGENT_NAME.to_owned(), "edge-1".to_owned())].into()),
-                ..Default::default()
-            },
-            data: Some(data.into()),
-            ..Default::default()
-        };
-        let destination = |by_destination: bool, ignores_destinations: bool| {
-            let mapping = Mapping {
-                by_destination,
-                ignores_destinations,
-                clusters: Clusters::from_secrets([&secret]),
-                ..Mapping::for_tests()
-            };
-            let metadata = json!({"name": "shop", "namespace": "edge-1"});
-            let spec = json!({"destination": {"name": "site-2"}});
-            mapping.destination(&serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap())
-        };
-        let why = "cluster Secret copied: the server names agent edge-2, the label edge-1";
-        let nowhere = Destination::Nowhere(why.to_owned());
-        assert_eq!([destination(true, false), destination(false, false)], [nowhere.clone(), nowhere]);
-        assert_eq!(destination(false, true), Destination::Agent(AgentName::new("edge-1").unwrap()));
-    }
-
-    #[test]
-    fn destinations_of_a_cluster_are_among_its_indexed_texts() {
-        let data = [("name", "Site One"), ("server", "https://one/")]
-            .map(|(key, text)| (key.to_owned(), ByteString(text.into())));
-        let mut secret = Secret { data: Some(data.into()), ..Default::default() };
-        secret.metadata.name = Some("one".into());
-        secret.metadata.labels = Some([(label::AGENT_NAME.to_owned(), "edge".to_owned())].into());
-        let clusters = Clusters::from_secrets([&secret]);
-        let edge = AgentName::new("edge").unwrap();
-        let names = clusters.names(&edge);
-        for (field, text) in
-            [("name", "Site One"), ("name", "edge"), ("server", "https://one"), ("server", "https://one//")]
-        {
-            let destination = json!({ field: text });
-            assert_eq!(clusters.resolve(&destination), Destination::Agent(edge.clone()));
-            let application = serde_json::from_value(json!({"spec": {"destination": destination}})).unwrap();
-            assert!(names.trimmed_texts().contains(&trimmed_cluster_text(&application)), "{text}");
-        }
-    }
-
-    #[test]
-    fn application_in_namespace_of_agent_is_left_out() {
-        let (agent, clusters) = (AgentName::new("edge").unwrap(), Clusters::default());
-        clusters.set_namespace(&agent, "team-x");
-        let mapping = Mapping { by_destination: true, clusters, ..Mapping::for_tests() };
-        let is_its = |namespace: &str| {
-            let metadata = json!({"name": "shop", "namespace": namespace});
-            let spec = json!({"destination": {"name": "edge"}});
-            let application = serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap();
-            mapping.rule_allows(Rule::NamesAgent, Kind::Application, &application, &agent, None)
-        };
-        assert_eq!(["argocd", "team-y", "team-x"].map(is_its), [true, true, false]);
-    }
-}
+mod tests;

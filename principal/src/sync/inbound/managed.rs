@@ -10,7 +10,6 @@ use tiphys_sync::reconciler::WRITE_TIMEOUT;
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::topic::Outcome;
 
-use crate::routing::mapping::Rule;
 use crate::sync::SyncTopic;
 use crate::sync::status::apply;
 use crate::sync::status::writer::Incoming;
@@ -52,14 +51,9 @@ impl SyncTopic {
         let agent = &self.agent.name;
         let key = inventory.key_of(&self.agent, Kind::Application, incoming.namespace(), name);
 
-        let by_destination = inventory.mapping().by_destination;
         let may_write = match inventory.application_store().get(&key) {
-            Some(original) if by_destination => inventory.belongs_to(Kind::Application, &original, agent),
-            // In the agent's own namespace, an Application gets its status even if it is no longer sent.
-            Some(original) => {
-                inventory.mapping().rule_allows(Rule::NamesAgent, Kind::Application, &original, agent, None)
-            }
-            None => !by_destination,
+            Some(original) => inventory.mapping().takes_status_from(&original, agent),
+            None => !inventory.mapping().by_destination,
         };
         // The answer is the same as for a missing Application, so that an agent learns nothing about those of others.
         if may_write { Ok(key) } else { Err(Outcome::Done) }
@@ -96,7 +90,7 @@ impl SyncTopic {
         }
         if let Outcome::Refused(reason) = &outcome {
             let message = format!("the status from agent {} cannot be stored: {reason}", self.agent.name);
-            if let Err(error) = self.sync.statuses.write_failure(&key, &message).await {
+            if let Err(error) = self.sync.statuses.write_failure(&self.agent, &key, &message).await {
                 tracing::warn!(%key, %error, "cannot show that a status cannot be stored");
             }
         }
@@ -146,6 +140,6 @@ impl SyncTopic {
             events.resource_refused(&self.agent.name, Kind::Application, &object, &failure.message);
         }
         let message = format!("agent {}: {}", self.agent.name, failure.message);
-        self.answer(self.sync.statuses.write_failure(&key, &message).await)
+        self.answer(self.sync.statuses.write_failure(&self.agent, &key, &message).await)
     }
 }

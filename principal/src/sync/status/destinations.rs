@@ -63,11 +63,6 @@ impl Unrouted {
     pub(crate) fn why(&self) -> Option<&str> {
         self.why.as_deref()
     }
-
-    /// Returns false if somebody has changed the destination meanwhile, or an agent has reported a status.
-    pub(crate) fn applies_to(&self, stored: &Object) -> bool {
-        named(stored) == named(&self.seen) && split(stored).0 == split(&self.seen).0
-    }
 }
 
 #[tonic::async_trait]
@@ -142,19 +137,11 @@ impl Destinations {
             {
                 Destination::no_such_name(agent.as_str())
             }
-            Destination::Agent(agent) if self.is_deleted_without_cluster(application, &agent) => {
-                Destination::no_such_name(agent.as_str())
+            Destination::Agent(agent) if self.registry.has_lost_secret(&agent) => {
+                self.inventory.mapping().route_to_registered(application, agent)
             }
             found => found,
         }
-    }
-
-    /// Returns true if an Application is being deleted while its agent's cluster Secret is gone, as ApplicationSets do then. The
-    /// deletion must not wait for the agent, or it would remove the workload when a pruned Secret is restored.
-    fn is_deleted_without_cluster(&self, application: &Object, agent: &AgentName) -> bool {
-        application.is_deleting()
-            && self.registry.has_lost_secret(agent)
-            && !self.inventory.mapping().is_for_direct_cluster(application)
     }
 
     /// Returns true if users have changed an Application's destination from the agent's cluster to another one.
@@ -365,6 +352,15 @@ impl Destinations {
 
     pub(crate) fn pending_reset(&self, key: &ResourceKey) -> Option<Unrouted> {
         self.resets.lock().get(key).cloned()
+    }
+
+    /// Returns false if somebody has changed the destination since a reset was queued, or an agent has reported a status, or a
+    /// deletion has begun that an agent has to carry out. The reset would end that deletion without removing the workload.
+    pub(crate) fn is_still_due(&self, reset: &Unrouted, stored: &Object) -> bool {
+        let seen = &reset.seen;
+        named(stored) == named(seen)
+            && split(stored).0 == split(seen).0
+            && (stored.is_deleting() == seen.is_deleting() || self.leads_nowhere(stored))
     }
 
     /// Forgets a reset that the status writer has made or found outdated, and has the Application's requests answered.

@@ -144,7 +144,7 @@ impl StatusWriter {
         self.syncs.lock().forget_finished(key, stored.as_deref());
         let reset = self.sources.destinations.pending_reset(key);
         let decide = |existing: Option<&Object>| match (existing, &reset) {
-            (Some(stored), Some(reset)) if reset.applies_to(stored) => {
+            (Some(stored), Some(reset)) if self.sources.destinations.is_still_due(reset, stored) => {
                 (substitute::without_agent(stored, reset.why(), clock::now()), None)
             }
             (Some(stored), None) => self.decide_visit(key, stored),

@@ -239,7 +239,10 @@ impl Backlog {
             return Decision::Nothing;
         }
         match deferred.agent.mode {
-            Mode::Managed => Decision::Replace(Box::new(deferred.written_to(stored))),
+            Mode::Managed if self.inventory.mapping().takes_status_from(stored, &deferred.agent.name) => {
+                Decision::Replace(Box::new(deferred.written_to(stored)))
+            }
+            Mode::Managed => Decision::Nothing,
             // The mirror has the status, together with the checksums that belong to it.
             Mode::Autonomous => self.inventory.reconciler().decide(key, existing),
         }

@@ -45,7 +45,7 @@ enum Crossing {
 /// The result of one attempt to write a managed agent's report.
 #[derive(Default)]
 enum Attempt {
-    /// The report is about no stored Application.
+    /// The report is about no stored Application of this agent.
     #[default]
     Dropped,
     /// The write only shows a sync as running, and that of the report has to follow.
@@ -58,8 +58,9 @@ impl StatusWriter {
     pub(crate) async fn write_report(&self, incoming: Incoming<'_>) -> Result<(), Error> {
         let gate = self.backlog.gate(incoming.agent, incoming.key);
         let decide = |existing: Option<&Object>, may_be_older: bool| {
+            let original = self.if_run_by(incoming.agent, existing);
             let (decision, attempt) =
-                match existing.filter(|stored| apply::is_copy_of(incoming.application, stored)) {
+                match original.filter(|stored| apply::is_copy_of(incoming.application, stored)) {
                     Some(stored) => self.decide_report(incoming, stored, may_be_older),
                     None => (Decision::Nothing, Attempt::Dropped),
                 };
@@ -74,6 +75,10 @@ impl StatusWriter {
             self.after_report(incoming, &plan, Scope::Status);
         }
         Ok(())
+    }
+
+    fn if_run_by<'a>(&self, agent: &Agent, original: Option<&'a Object>) -> Option<&'a Object> {
+        original.filter(|original| self.inventory.mapping().takes_status_from(original, &agent.name))
     }
 
     fn decide_report(
@@ -126,8 +131,15 @@ impl StatusWriter {
     }
 
     /// Shows on an original that its agent could not apply it, or that its report cannot be stored.
-    pub(crate) async fn write_failure(&self, key: &ResourceKey, message: &str) -> Result<(), Error> {
-        let decide = |existing: Option<&Object>| substitute::with_failure(existing, message, clock::now());
+    pub(crate) async fn write_failure(
+        &self,
+        agent: &Agent,
+        key: &ResourceKey,
+        message: &str,
+    ) -> Result<(), Error> {
+        let decide = |existing: Option<&Object>| {
+            substitute::with_failure(self.if_run_by(agent, existing), message, clock::now())
+        };
         let write = || self.inventory.reconciler().apply(key, &decide);
         if let WriteResult::Updated { object, .. } =
             retry_as_asked(WRITE_TIMEOUT, Error::retry_after, write).await?

@@ -364,16 +364,45 @@ async fn termination_reaches_a_copy_without_destination() {
     Fleet::until_is(&copies, NAME, "the termination", has_phase("Terminating")).await;
 }
 
+/// Returns a stage whose principal knows the cluster `office`, which has no agent.
+async fn with_office() -> Stage {
+    let mut stage = Stage::managed().await;
+    register(&stage, None, "office", "https://office.example.com").await;
+    // Secrets and Applications have separate watches. Only a start reads the Secrets first.
+    stage.restart_principal(|_| {}).await;
+    stage.until_followed().await;
+    stage
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_under_way_does_not_hide_a_refused_destination() {
+    let stage = with_office().await;
+    for round in 0..20 {
+        let status = json!({"status": {"health": {"status": "Healthy", "message": round.to_string()}}});
+        merge(&stage.copies(), NAME, status).await;
+        // In some rounds, the edit comes between the status's arrival and its write.
+        tokio::time::sleep(Duration::from_millis(round)).await;
+        lead_to(&stage, json!({"name": "office"})).await;
+        stage.fleet.until_quiet().await;
+        until_invalid(&stage, "office is not the cluster of agent").await;
+        lead_to(&stage, json!({"name": AGENT})).await;
+        stage.until_followed().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletion_right_after_refused_destination_cascades() {
+    let stage = with_office().await;
+    lead_to(&stage, json!({"name": "office"})).await;
+    delete(&stage.originals(), NAME).await;
+    Fleet::until_gone(&stage.originals(), NAME).await;
+    assert_eq!(stage.controller.deleted_workloads(), [NAME]);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn destination_of_another_agent_is_refused() {
-    let stage = Stage::managed().await;
-    register(&stage, None, "office", "https://office.example.com").await;
-    Fleet::until("the cluster to be known", async || {
-        lead_to(&stage, json!({"name": AGENT})).await;
-        lead_to(&stage, json!({"name": "office"})).await;
-        (stage.held().await.total == 1).then_some(())
-    })
-    .await;
+    let stage = with_office().await;
+    lead_to(&stage, json!({"name": "office"})).await;
     until_invalid(&stage, "office is not the cluster of agent").await;
     stage.until_held(1, Reason::NotServed).await;
     delete(&stage.originals(), NAME).await;
