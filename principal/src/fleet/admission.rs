@@ -22,7 +22,7 @@ use self::rule::{Credential, Name};
 use super::registry::AgentRegistry;
 use super::sessions::Agents;
 
-/// How often the open sessions are judged again.
+/// How often the open sessions are judged again. A review reads only memory, and so no source of a fact has to know of sessions.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The settings that decide which agents may connect.
@@ -96,8 +96,7 @@ impl Admission {
     /// Only a certificate that states its purpose also states when it was first issued.
     fn holder(&self, agent: &AgentName, certificate: &Certificate) -> Credential {
         if certificate.has_purpose() {
-            let is_superseded =
-                self.registry.as_ref().is_some_and(|it| it.entry(agent).is_superseded(certificate.since()));
+            let is_superseded = self.registry.as_ref().is_some_and(|it| it.is_superseded(agent, certificate));
             if is_superseded { Credential::OfPredecessor } else { Credential::Ordinary }
         } else if certificate.common_name.as_ref().is_some_and(|name| self.config.operators.contains(name)) {
             Credential::OfOperator

@@ -188,6 +188,16 @@ impl AgentRegistry {
         self.state.lock().entries.get(agent).cloned().unwrap_or_default()
     }
 
+    /// Asks about an agent's entry without copying it. The answer is false for an unknown agent.
+    fn entry_is(&self, agent: &AgentName, question: impl FnOnce(&Entry) -> bool) -> bool {
+        self.state.lock().entries.get(agent).is_some_and(question)
+    }
+
+    /// Returns true if this certificate is from before another cluster has taken the agent's name.
+    pub(crate) fn is_superseded(&self, agent: &AgentName, certificate: &Certificate) -> bool {
+        self.entry_is(agent, |entry| entry.is_superseded(certificate.since()))
+    }
+
     /// Returns the UID of the cluster that owns the agent's name, or `None` if no cluster is recorded.
     pub(crate) fn cluster(&self, agent: &AgentName) -> Option<String> {
         self.entry(agent).cluster
@@ -196,7 +206,9 @@ impl AgentRegistry {
     /// Returns true if the agent has a cluster Secret, is connected, or was once accepted and not forgotten since, as it is after
     /// its last Secret is deleted. A destination that names such an agent is not a typing error.
     pub(crate) fn is_known(&self, agent: &AgentName) -> bool {
-        self.clusters.has(agent) || self.entry(agent).accepted || self.agents.get_connected(agent).is_some()
+        self.clusters.has(agent)
+            || self.entry_is(agent, |entry| entry.accepted)
+            || self.agents.get_connected(agent).is_some()
     }
 
     /// Notes in the entry of an agent that it has a cluster Secret, if it has both.
@@ -208,7 +220,7 @@ impl AgentRegistry {
 
     /// Returns true if the agent has had a cluster Secret, and has none now.
     pub(crate) fn has_lost_secret(&self, agent: &AgentName) -> bool {
-        self.clusters.is_read() && !self.clusters.has(agent) && self.entry(agent).registered
+        self.clusters.is_read() && !self.clusters.has(agent) && self.entry_is(agent, |entry| entry.registered)
     }
 
     /// Revokes the certificates that Tiphys has issued for this name so far, except `successor` and its renewals.
