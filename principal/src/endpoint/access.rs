@@ -353,6 +353,8 @@ pub(crate) struct Credentials {
     presented: Presented,
     is_trusted: bool,
     permission: Permission,
+    /// The user, if they lack the request's permission, and may get only the part about their own agents.
+    limited_user: Option<User>,
 }
 
 impl Credentials {
@@ -381,6 +383,7 @@ pub(crate) async fn require_permission(
         certificate: request.headers().get(certificate_proof::HEADER).cloned(),
     };
     let is_trusted = is_trusted(&request, permission);
+    let mut limited_user = None;
     let checked = if permission.is_web_only && request.extensions().get::<WebPort>().is_none() {
         Err(Refused::OtherPort)
     } else if permission.is_by_command {
@@ -394,7 +397,10 @@ pub(crate) async fn require_permission(
         let narrower = narrower_urls(permission.url, permission.route, request.uri().path());
         match access.check(&presented, is_trusted, permission, &narrower).await {
             // The handler asks `Credentials::own_agents`.
-            Err(Refused::NotAllowed { user, .. }) if permission.is_for_own_agents => Ok(user),
+            Err(Refused::NotAllowed { user, .. }) if permission.is_for_own_agents => {
+                limited_user = Some(user.clone());
+                Ok(user)
+            }
             checked => checked,
         }
     };
@@ -402,7 +408,8 @@ pub(crate) async fn require_permission(
     match checked {
         Ok(user) => {
             request.extensions_mut().insert(user.clone());
-            request.extensions_mut().insert(Credentials { access, presented, is_trusted, permission });
+            let credentials = Credentials { access, presented, is_trusted, permission, limited_user };
+            request.extensions_mut().insert(credentials);
             let mut response = next.run(request).await;
             response.extensions_mut().insert(user);
             response

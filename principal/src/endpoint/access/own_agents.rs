@@ -24,11 +24,7 @@ impl Credentials {
         parts: &Parts,
         selector: &str,
     ) -> Result<Option<String>, endpoint::Refused> {
-        let user = match self.require(FLEET).await {
-            Ok(_) => return Ok(None),
-            Err(Refused::NotAllowed { user, .. }) => user,
-            Err(other) => return Err(other.into()),
-        };
+        let Some(user) = self.limited_user.clone() else { return Ok(None) };
         let refusal =
             Refused::NotAllowed { user, verb: "get", url: format!("{FLEET} or {FLEET}/agents/NAME") };
         let selector = Selector::parse(selector)
