@@ -34,19 +34,27 @@ pub(crate) async fn cluster_secrets(site: &Site, agent: &AgentName) -> Result<Ve
     Ok(found)
 }
 
-/// Returns the cluster Secrets of an agent, under whichever names users have given them. Fails if it has none.
-pub(crate) async fn cluster_secrets_of(site: &Site, agent: &AgentName) -> Result<Vec<Secret>, Failure> {
+/// Returns the cluster Secrets of an agent, under whichever names users have given them.
+pub(crate) async fn find_cluster_secrets(site: &Site, agent: &AgentName) -> Result<Vec<Secret>, Failure> {
     let mut found = cluster_secrets(site, agent).await?;
     // A Secret that names no agent stands for a cluster that Argo CD manages directly.
     found.retain(|secret| cluster_secret::agent(secret).as_ref() == Some(agent));
-    let name = cluster_secret::name(agent);
-    if found.is_empty() {
-        let what =
-            format!("agent {agent} is not registered: there is no Secret {}/{name} for it", site.namespace);
-        return Err(Failure::new(what)
-            .remedy("see `agent list`, register it with `agent create`, or check --principal-context"));
-    }
     Ok(found)
+}
+
+/// Like [`find_cluster_secrets`], but fails if the agent has none.
+async fn cluster_secrets_of(site: &Site, agent: &AgentName) -> Result<Vec<Secret>, Failure> {
+    let found = find_cluster_secrets(site, agent).await?;
+    if found.is_empty() { Err(not_registered(site, agent)) } else { Ok(found) }
+}
+
+pub(crate) fn not_registered(site: &Site, agent: &AgentName) -> Failure {
+    let name = cluster_secret::name(agent);
+    Failure::new(format!(
+        "agent {agent} is not registered: there is no Secret {}/{name} for it",
+        site.namespace
+    ))
+    .remedy("see `agent list`, register it with `agent create`, or check --principal-context")
 }
 
 /// Returns the only cluster Secret of an agent or, of several, the one with the default name. Fails if it has none, or several

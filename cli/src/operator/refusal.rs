@@ -1,6 +1,6 @@
 //! Admits a refused agent whose cluster was rebuilt, or has moved from another control plane to the one that the command uses.
 
-use tiphys_admin::agent_registry::{self, RefusalReason};
+use tiphys_admin::agent_registry::{self, Entry, RefusalReason};
 use tiphys_core::process::clock;
 use tiphys_model::AgentName;
 
@@ -17,11 +17,17 @@ pub(crate) struct Approvable {
     other: String,
 }
 
-/// Returns the present refusal of an agent, or `None` if it is not refused or the refusal names no UID to approve.
+impl Approvable {
+    /// Returns the present refusal of an agent, or `None` if it is not refused or the refusal names no UID to approve.
+    pub(crate) fn of(entry: &Entry) -> Option<Self> {
+        let refusal = entry.refusal(clock::now())?;
+        Some(Self { reason: refusal.reason, other: refusal.other.clone()? })
+    }
+}
+
+/// Reads the agent's entry, and returns its [`Approvable`] refusal.
 pub(crate) async fn find(site: &Site, agent: &AgentName) -> Result<Option<Approvable>, kube::Error> {
-    let entry = agent_registry::read(&site.api(), agent).await?;
-    let Some(refusal) = entry.refusal(clock::now()) else { return Ok(None) };
-    Ok(refusal.other.clone().map(|other| Approvable { reason: refusal.reason, other }))
+    Ok(Approvable::of(&agent_registry::read(&site.api(), agent).await?))
 }
 
 /// Tells the user the effect of admitting the agent, asks for confirmation, and records the approval in the agent registry. A dry

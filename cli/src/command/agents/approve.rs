@@ -7,8 +7,6 @@ use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::{Consent, DryRun, Site, blocklist, refusal};
 use crate::output;
 
-const UNREADABLE: &str = "cannot read the registry of agents";
-
 /// Admits an agent that was removed, or whose cluster was rebuilt or has moved, after the user has consented. Fails if it has no
 /// refusal that an approval can lift. A dry run neither asks nor writes.
 pub(super) async fn run(
@@ -17,13 +15,15 @@ pub(super) async fn run(
     consent: Consent,
     dry_run: DryRun,
 ) -> Result<(), Failure> {
-    let entry = agent_registry::read(&site.api(), name).await.or_fail(UNREADABLE)?;
-    let lacks_secret = entry.refused.is_some_and(|refusal| refusal.reason == RefusalReason::SecretGone);
+    let entry =
+        agent_registry::read(&site.api(), name).await.or_fail("cannot read the registry of agents")?;
+    let lacks_secret =
+        entry.refused.as_ref().is_some_and(|refusal| refusal.reason == RefusalReason::SecretGone);
     let is_removed = blocklist::is_removed(site, name).await;
     if lacks_secret || matches!(is_removed, Ok(true)) {
         return admit_again(site, name, consent, dry_run).await;
     }
-    let found = refusal::find(site, name).await.or_fail(UNREADABLE)?;
+    let found = refusal::Approvable::of(&entry);
     if found.is_none() {
         // The approval of a cluster needs no permission for the blocklist.
         is_removed?;

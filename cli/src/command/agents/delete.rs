@@ -17,11 +17,10 @@ use tiphys_model::argocd::label;
 use tiphys_rules::pause::{self, Depth};
 use tokio::time::Instant;
 
-use super::name::own_secret;
 use super::token;
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::agent_states::agents_if_known;
-use crate::operator::cluster_secrets::cluster_secrets_of;
+use crate::operator::cluster_secrets::{find_cluster_secrets, not_registered};
 use crate::operator::scrape::Sample;
 use crate::operator::standby::check_role;
 use crate::operator::{ApiClient, Consent, DryRun, Site, blocklist, write};
@@ -58,14 +57,14 @@ pub(super) async fn run(site: &Site, options: Delete) -> Result<(), Failure> {
         output::say(&format!("warning: unused join tokens stay valid: {}", failure.what()));
         Vec::new()
     });
-    let secrets = match cluster_secrets_of(site, &name).await {
-        Err(_) if is_unregistered(site, &name).await? => Vec::new(),
-        // The agent was added and has not joined yet, so only its tokens exist.
-        Err(_) if !tokens.is_empty() && own_secret(site, &name).await?.is_none() => {
-            return token::delete(site, &tokens, dry_run).await;
+    let secrets = find_cluster_secrets(site, &name).await?;
+    if secrets.is_empty() && !is_in_registry(site, &name).await? {
+        if tokens.is_empty() {
+            return Err(not_registered(site, &name));
         }
-        found => found?,
-    };
+        // The agent was added and has not joined yet, so only its tokens exist.
+        return token::delete(site, &tokens, dry_run).await;
+    }
 
     check_direct(site, &name, &secrets)?;
     token::warn_of_declared(site, &name).await;
@@ -126,11 +125,11 @@ fn check_direct(site: &Site, agent: &AgentName, secrets: &[Secret]) -> Result<()
     )))
 }
 
-/// Returns true if the registry knows an agent that has no cluster Secret, and nobody has deleted it yet.
-async fn is_unregistered(site: &Site, agent: &AgentName) -> Result<bool, Failure> {
+/// Returns true if the registry knows an agent, and nobody has deleted it yet.
+async fn is_in_registry(site: &Site, agent: &AgentName) -> Result<bool, Failure> {
     let entry =
         agent_registry::read(&site.api(), agent).await.or_fail("cannot read the registry of agents")?;
-    let is_known = entry != Entry::default() && own_secret(site, agent).await?.is_none();
+    let is_known = entry != Entry::default();
     Ok(is_known && (entry.accepted || !blocklist::is_removed(site, agent).await?))
 }
 
