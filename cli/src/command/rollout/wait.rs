@@ -117,12 +117,12 @@ impl Goal {
             }
             Self::Revision { name: revision, .. } if report.state_of(revision).is_none() => {
                 let message = format!("the time is over, and no change has {revision}");
-match &report.waiting_for {
-Some(cause) => Failure::new(format!("{message}; {cause}")),
-None => Failure::new(message).remedy(
-                    "name the newest commit of the branch with at least 7 digits, or an exact digest or chart version",
-                ),
-}
+                match &report.waiting_for {
+                    Some(cause) => Failure::new(format!("{message}; {cause}")),
+                    None => Failure::new(message).remedy(
+                        "name the newest commit of the branch with at least 7 digits, or an exact digest or chart version",
+                    ),
+                }
             }
             Self::Newest | Self::Revision { .. } => Failure::new("the time is over, and nothing is decided"),
             Self::Hotfix(_) => Failure::new("the time is over, and the hotfix is not accepted").remedy(

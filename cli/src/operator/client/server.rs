@@ -174,9 +174,10 @@ impl Server {
                 Failure::new(format!("{name} has --web-auth password or none, and starts no commands"))
                     .remedy("start it with --web-auth kubernetes")
             }
-(Port::Web { .. }, StatusCode::UNAUTHORIZED, _) if message.contains("client certificate") => {
-Failure::new(format!("{name}: {message}")).remedy("correct that, or use a kubeconfig with a token")
-}
+            (Port::Web { .. }, StatusCode::UNAUTHORIZED, _) if message.contains("client certificate") => {
+                Failure::new(format!("{name}: {message}"))
+                    .remedy("correct that, or use a kubeconfig with a token")
+            }
             (Port::Web { has_credentials: true, .. }, StatusCode::UNAUTHORIZED, _) => {
                 Failure::new(format!("{name}: {message}")).remedy(TOKEN)
             }
