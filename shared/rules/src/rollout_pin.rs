@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use strum::{Display, EnumString};
 use tiphys_model::Object;
 use tiphys_model::argocd::{AHEAD_OF_ROLLOUT, Application, PINNED_BY_DEPENDENCY, WAITING_FOR_DEPENDENCY};
-use tiphys_model::argocd::{DEPENDENCY_ERROR, annotation};
+use tiphys_model::argocd::{DEPENDENCY_ERROR, Operation, annotation};
 use tiphys_model::object::ObjectExt as _;
 
 use crate::pinning::{DeploymentId, Spec};
@@ -97,22 +97,32 @@ pub(crate) fn kept_spec(wanted: &Object, copy: &Object) -> Option<Spec> {
 
 /// Returns true if `wanted` is a look for commits, and no pin has been compared with what its `copy` has deployed by itself.
 pub(crate) fn looks_after_following(wanted: &Object, copy: &Object) -> bool {
-    Pin::of(wanted).is_some_and(|pin| pin.purpose == Purpose::Look)
+    is_look(wanted)
         && (follows_branch(copy)
             || held_spec::is_ahead_of_rollout(copy)
             || held_spec::has_followed_before_look(copy))
 }
 
+fn is_look(application: &Object) -> bool {
+    Pin::of(application).is_some_and(|pin| pin.purpose == Purpose::Look)
+}
+
+/// Returns true if a copy's spec gets deployed without a person: by automated sync, or by an ApplicationSet's RollingSync.
+fn deploys_by_itself(copy: &Object) -> bool {
+    let is_step = Application::of(copy).last_operation().is_some_and(Operation::is_progressive_sync);
+    Spec::of_application(copy).is_automated() || (is_step && !is_look(copy))
+}
+
 /// Returns true if a copy deploys the commits of its branches. A dependent does so by the pins of its agent.
 fn follows_branch(copy: &Object) -> bool {
-    Spec::of_application(copy).is_automated() && Spec::of_application(&held_spec::as_wanted(copy)).floats()
+    deploys_by_itself(copy) && Spec::of_application(&held_spec::as_wanted(copy)).floats()
 }
 
 /// Returns the exact spec that a copy deploys, if that may be newer than `pinned` without the planner's knowledge.
 fn possibly_newer(copy: &Object, pinned: &Spec, purpose: Purpose) -> Option<Spec> {
     let written = Spec::of_application(copy);
     let may_be_ahead = match purpose {
-        Purpose::Stay => written.is_automated() || held_spec::has_followed_before_look(copy),
+        Purpose::Stay => deploys_by_itself(copy) || held_spec::has_followed_before_look(copy),
         Purpose::Step => follows_branch(copy) || held_spec::has_followed_before_look(copy),
         // After a look, a hotfix has the newest commit, and a rollback is meant to go back.
         Purpose::Hotfix | Purpose::Rollback | Purpose::Look => follows_branch(copy),
@@ -211,6 +221,28 @@ mod tests {
             copy.set_field("status", Some(json!({"operationState": state})));
             let kept = kept_spec(&wanted, &copy).map(|spec| spec.targets()[0].clone());
             assert_eq!(kept, expected.map(commit), "{case}");
+        }
+    }
+
+    #[test]
+    fn commit_of_a_rolling_sync_is_kept() {
+        for (purpose, purpose_of_copy, expected) in
+            [("step", None, Some('2')), ("stay", None, Some('2')), ("step", Some("look"), None)]
+        {
+            let mut wanted = application(&commit('1'), "new");
+            wanted.annotate(annotation::ROLLOUT_PIN, purpose);
+            let mut copy = application("main", "old");
+            copy.set_field("spec", Some(json!({"source": source("main")})));
+            if let Some(purpose) = purpose_of_copy {
+                copy.annotate(annotation::ROLLOUT_PIN, purpose);
+            }
+            let state = json!({
+                "operation": {"initiatedBy": {"username": "applicationset-controller"}},
+                "syncResult": {"source": source("main"), "revision": commit('2')},
+            });
+            copy.set_field("status", Some(json!({"operationState": state})));
+            let kept = kept_spec(&wanted, &copy).map(|spec| spec.targets()[0].clone());
+            assert_eq!(kept, expected.map(commit), "{purpose} after {purpose_of_copy:?}");
         }
     }
 
