@@ -81,7 +81,8 @@ impl PrincipalPods {
         match deployments.iter().filter(is_principal).find_map(refusal) {
             Some(problem) => Failure::new(output::visible(&problem.message)).remedy(problem.remedy),
             None => Failure::new(format!("no principal runs in namespace {}", site.namespace)).remedy(format!(
-                "start it, or choose its control plane with --principal-context and --principal-namespace{otherwise}"
+                "start it, or choose its control plane with --principal-context and --principal-namespace{otherwise}. To find a \
+                 principal outside pods, you need permission to list ConfigMaps"
             )),
         }
     }

@@ -6,7 +6,7 @@ metadata:
   name: tiphys-operators
   namespace: argocd
 rules:
-  # Port-forward to the principals.
+  # Port-forward to the principals. For one outside pods, add get and list on ConfigMaps and Deployments.
   - apiGroups: [""]
     resources: [pods]
     verbs: [list]
