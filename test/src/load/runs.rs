@@ -12,6 +12,7 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, anyhow, ensure};
 use futures::{AsyncBufReadExt as _, TryStreamExt as _};
+use http::{HeaderName, HeaderValue};
 use k8s_openapi::api::core::v1::ServiceAccount;
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding};
 use kube::api::PostParams;
@@ -57,8 +58,18 @@ pub struct Operator {
 
 impl Operator {
     pub fn new(port: u16, token: &str) -> anyhow::Result<Self> {
+        Self::with_headers(port, token, Vec::new())
+    }
+
+    /// Returns a user whose requests have further headers.
+    pub fn with_headers(
+        port: u16,
+        token: &str,
+        headers: Vec<(HeaderName, HeaderValue)>,
+    ) -> anyhow::Result<Self> {
         let url = format!("http://127.0.0.1:{port}");
         let mut config = Config::new(url.parse()?);
+        config.headers = headers;
         (config.root_cert, config.auth_info.token) = (Some(Vec::new()), Some(token.to_owned().into()));
         Ok(Self { client: Client::try_from(config)?, url, token: token.to_owned() })
     }

@@ -8,14 +8,18 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 use kube::api::{Api, DeleteParams, Patch, PatchParams};
 use kube::config::AuthInfo;
+use rustls::crypto::aws_lc_rs::sign::any_supported_type;
+use rustls::sign::CertifiedKey;
 use serde_json::{Value, json};
+use tiphys_core::process::clock;
+use tiphys_core::security::{certificate_proof, pem};
 use tiphys_runs::runner::PORT;
 use tiphys_runs::{Outcome, State, View, Wait};
 use tiphys_test::load::runs::{Operator, user};
 use tiphys_test::{TIPHYS_IMAGE, TOOLS_IMAGE};
 
 use crate::kubectl::Kubectl;
-use crate::managed::{cluster, config};
+use crate::managed::{certificate_of, cluster, config};
 use crate::suite::harness::fleet::Fleet;
 
 fn only(view: View) -> Outcome {
@@ -51,6 +55,16 @@ async fn start_runner(kubectl: &Kubectl, files: &Value) {
     kubectl.run(&["wait", "--for=condition=Ready", "pod/runner", "--timeout=100s"]).await;
 }
 
+/// Returns a person with a client certificate and without roles, who has borrowed the token of a ServiceAccount.
+fn borrower(port: u16, person: &str, token: &str) -> Operator {
+    let issued = certificate_of(person);
+    let key = any_supported_type(&pem::private_key(issued.key.expose()).unwrap()).unwrap();
+    let identity = CertifiedKey::new(pem::certificates(&issued.chain).unwrap(), key);
+    let proof = certificate_proof::sign(&identity, clock::now()).unwrap();
+    let header = (certificate_proof::HEADER.parse().unwrap(), proof.parse().unwrap());
+    Operator::with_headers(port, token, vec![header]).unwrap()
+}
+
 macro_rules! assert_refused {
     ($operator:expr, $method:expr, $path:expr, $body:expr, $begin:expr) => {{
         let said = refusal(&$operator, $method, &$path, &$body).await;
@@ -67,7 +81,7 @@ async fn rights_approval_and_pause_decide_about_runs() {
     let (control, namespace) = (fleet.control_client(), fleet.namespace().to_owned());
     let mut server = config("cluster-0").await;
     server.auth_info = AuthInfo::default();
-    fleet.viewers = Some(tiphys_principal::Access::kubernetes(server));
+    fleet.viewers = Some(tiphys_principal::Access::kubernetes(server).with_certificates(control.clone()));
     fleet.runners.insert(eu.clone(), format!("pod:{namespace}/app=runner").parse().unwrap());
     fleet.start_all().await;
     fleet.until_quiet().await;
@@ -77,6 +91,7 @@ async fn rights_approval_and_pause_decide_about_runs() {
         "change": {"argv": ["true"]},
         "risky": {"argv": ["true"], "approval": true},
         "ticks": {"argv": ["sh", "-c", "while sleep 2; do echo tick; done"], "terminal": true, "timeout": "10m"},
+        "tocks": {"argv": ["sh", "-c", "while sleep 2; do echo tick; done"], "terminal": true, "timeout": "10m"},
     });
     start_runner(&Kubectl::operator(&fleet, &eu), &files).await;
 
@@ -89,6 +104,9 @@ async fn rights_approval_and_pause_decide_about_runs() {
     let viewer = login("viewer", &["get"], &["/tiphys/fleet"]).await;
     let approver = login("approver", &["post"], &["/tiphys/approve/risky/*"]).await;
     let typist = login("typist", &["post", "read-output"], &["/tiphys/run/ticks/*"]).await;
+    let urls = ["/tiphys/run/*", "/tiphys/approve/*"];
+    let rules = json!([{"nonResourceURLs": urls, "verbs": ["post", "read-output"]}]);
+    let shared_token = user(&control, &namespace, "tiphys-operator", rules).await.unwrap();
     let admin = login("admin", &["get", "post"], &["/tiphys/*"]).await;
     let on_eu = |command: &str| json!({"command": command, "agents": [eu]});
     let check = json!({"command": "hello", "agents": [eu], "check": true});
@@ -168,23 +186,35 @@ async fn rights_approval_and_pause_decide_about_runs() {
     assert_eq!(admin.ask("POST", "/api/cluster/resume", &Value::Null).await.unwrap().0, 200);
     assert!(only(admin.follow(queued.as_str(), View::is_final).await.unwrap()).is_ok());
 
+    // Whoever borrows the shared account cannot approve a run that they may have started under its name.
+    let port = fleet.web.unwrap().port();
+    let ada = borrower(port, "ada", &shared_token);
+    let unnamed = Operator::new(port, &shared_token).unwrap().start(&on_eu("risky")).await.unwrap().id;
+    admin.follow(unnamed.as_str(), waits(Wait::Approval)).await.unwrap();
+    assert_refused!(ada, "POST", format!("/api/runs/{unnamed}/approve"), Value::Null, "409");
+    assert_eq!(ada.run(&on_eu("hello")).await.unwrap().by, "ada");
+
     // The removal of a binding closes the user's terminal, and the command keeps running.
-    let in_terminal = json!({"command": "ticks", "agents": [eu], "terminal": [80, 24]});
-    let ticks = typist.start(&in_terminal).await.unwrap().id;
-    let terminal =
-        Fleet::until("the terminal", async || typist.terminal(&eu, ticks.as_str()).await.ok()).await;
-    let mut terminal = terminal.into_stream();
-    // By the first tick, the principal has reviewed the permission once. It cannot notice a loss before that.
-    let mut screen = Vec::new();
-    while !String::from_utf8_lossy(&screen).contains("tick") {
-        screen.extend_from_slice(&terminal.next().await.unwrap().unwrap().into_data());
-    }
-    let bindings: Api<ClusterRoleBinding> = Api::all(control.clone());
-    bindings.delete(&format!("{namespace}-typist"), &DeleteParams::default()).await.unwrap();
-    let closed = async { while let Some(Ok(_)) = terminal.next().await {} };
-    tokio::time::timeout(Duration::from_secs(90), closed).await.expect("the terminal stays open");
-    assert!(!admin.follow(ticks.as_str(), |_| true).await.unwrap().is_final());
-    assert_eq!(admin.ask("DELETE", &format!("/api/runs/{ticks}"), &Value::Null).await.unwrap().0, 200);
+    let lose_terminal = async |typist: &Operator, account: &str, command: &str| {
+        let in_terminal = json!({"command": command, "agents": [eu], "terminal": [80, 24]});
+        let ticks = typist.start(&in_terminal).await.unwrap().id;
+        let terminal =
+            Fleet::until("the terminal", async || typist.terminal(&eu, ticks.as_str()).await.ok()).await;
+        let mut terminal = terminal.into_stream();
+        // By the first tick, the principal has reviewed the permission once. It cannot notice a loss before that.
+        let mut screen = Vec::new();
+        while !String::from_utf8_lossy(&screen).contains("tick") {
+            screen.extend_from_slice(&terminal.next().await.unwrap().unwrap().into_data());
+        }
+        let bindings: Api<ClusterRoleBinding> = Api::all(control.clone());
+        bindings.delete(&format!("{namespace}-{account}"), &DeleteParams::default()).await.unwrap();
+        let closed = async { while let Some(Ok(_)) = terminal.next().await {} };
+        tokio::time::timeout(Duration::from_secs(90), closed).await.expect("the terminal stays open");
+        assert!(!admin.follow(ticks.as_str(), |_| true).await.unwrap().is_final());
+        assert_eq!(admin.ask("DELETE", &format!("/api/runs/{ticks}"), &Value::Null).await.unwrap().0, 200);
+        assert_eq!(only(admin.follow(ticks.as_str(), View::is_final).await.unwrap()).state, State::Cancelled);
+    };
+    tokio::join!(lose_terminal(&typist, "typist", "ticks"), lose_terminal(&ada, "tiphys-operator", "tocks"));
 
     // The runner believes whoever reaches its port.
     let forward = format!("/api/v1/namespaces/{namespace}/pods/runner/portforward");

@@ -1,21 +1,17 @@
 //! Operators log in at a principal with each kind of kubeconfig. The principal has only the roles of its manifests.
 
-use std::path::Path;
-
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{Api, Client};
 use serde_json::{Value, json};
 use tiphys_admin::pause_log;
-use tiphys_core::process::clock;
-use tiphys_core::security::pki::Ca;
 use tiphys_test::load::runs;
 use tiphys_test::process::free_port;
 
-use super::super::managed::config;
+use super::super::managed::{certificate_of, config, file_of_control_plane};
 use super::install::Installed;
 use super::program::Program;
 use super::{apply, joining, principal, unique};
-use crate::suite::harness::fleet::{DAY, Fleet, create_namespace};
+use crate::suite::harness::fleet::{Fleet, create_namespace};
 use crate::tiphys;
 
 /// Returns a kubeconfig's user whose plugin prints this status.
@@ -43,12 +39,6 @@ async fn each_kubeconfig_acts_as_its_user_within_its_roles() {
     let control = config("cluster-0").await;
     let admin = Client::try_from(control.clone()).unwrap();
     create_namespace(&admin, &namespace).await;
-    // `hack/kube.sh` keeps the CA of each API server's clients beside its kubeconfig.
-    let kubeconfig = std::env::var("TIPHYS_TEST_KUBECONFIG").unwrap();
-    let beside = |name: &str| Path::new(&kubeconfig).with_file_name("0").join(name);
-    let ca =
-        Ca::from_pem(&std::fs::read(beside("ca.crt")).unwrap(), &std::fs::read(beside("ca.key")).unwrap())
-            .unwrap();
     let write = |name: &str, content: &[u8]| {
         let file = folder.path().join(name);
         std::fs::write(&file, content).unwrap();
@@ -57,7 +47,7 @@ async fn each_kubeconfig_acts_as_its_user_within_its_roles() {
     let run = async |user: &Value, line: &str| {
         let kubeconfig = json!({
             "current-context": "it", "contexts": [{"name": "it", "context": {"cluster": "it", "user": "it"}}],
-            "clusters": [{"name": "it", "cluster": {"server": control.cluster_url.to_string(), "certificate-authority": beside("ca.crt")}}],
+            "clusters": [{"name": "it", "cluster": {"server": control.cluster_url.to_string(), "certificate-authority": file_of_control_plane("ca.crt")}}],
             "users": [{"name": "it", "user": user}],
         });
         let file = write("kubeconfig", kubeconfig.to_string().as_bytes());
@@ -65,7 +55,7 @@ async fn each_kubeconfig_acts_as_its_user_within_its_roles() {
         command.args(line.split(' ')).args(["--principal-namespace", &namespace, "--kubeconfig"]).arg(file);
         String::from_utf8(command.output().await.unwrap().stderr).unwrap()
     };
-    let root = json!({"client-certificate": beside("admin.crt"), "client-key": beside("admin.key")});
+    let root = json!({"client-certificate": file_of_control_plane("admin.crt"), "client-key": file_of_control_plane("admin.key")});
     assert!(run(&root, "pki init --dns localhost").await.contains("created"));
 
     let installed = Installed::apply(&principal("principal", &[]), "cluster-0", &control, &namespace).await;
@@ -83,7 +73,7 @@ async fn each_kubeconfig_acts_as_its_user_within_its_roles() {
     ]);
     let person = unique("ada");
     grant(&person, &person, rules.clone()).await;
-    let issued = ca.issue_client::<&str>(&person, &[], clock::now(), DAY).unwrap();
+    let issued = certificate_of(&person);
     let [chain, key] = [&issued.chain[..], issued.key.expose()].map(String::from_utf8_lossy);
     let account = format!("system:serviceaccount:{namespace}:pipeline");
     let token = runs::user(&admin, &namespace, "pipeline", rules).await.unwrap();
