@@ -23,6 +23,12 @@ impl Pair {
     }
 
     fn principal(&self) -> Process {
+        let mut principal = self.principal_with(&[]);
+        principal.wait_for("accepting agents");
+        principal
+    }
+
+    fn principal_with(&self, options: &[&str]) -> Process {
         let metrics = format!("--metrics-port={}", free_port());
         let fixed = [
             "principal",
@@ -40,9 +46,7 @@ impl Pair {
             &self.auth,
             &metrics,
         ];
-        let mut principal = Process::start(&[&fixed[..], &own].concat());
-        principal.wait_for("accepting agents");
-        principal
+        Process::start(&[&fixed[..], &own, options].concat())
     }
 
     fn agent(&self) -> Process {
@@ -134,4 +138,18 @@ async fn withdrawn_password_ends_the_session() {
     principal.wait_for("agent connected");
     std::fs::write(pair.stage.folder.join("passwd"), "# nobody\n").unwrap();
     principal.wait_for_each(&["no longer has this user", "stream ended"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn standby_refuses_a_blocked_name() {
+    let pair = with_password().await;
+    pair.does("agent create edge-1");
+    pair.does("agent delete edge-1 --yes --force");
+    let mut standby = pair.principal_with(&[
+        "--ha-enabled",
+        "--ha-preferred-role=replica",
+        "--ha-peer-address=127.0.0.1:1",
+    ]);
+    standby.wait_for("this site is on standby");
+    pair.agent().wait_for(REFUSAL);
 }

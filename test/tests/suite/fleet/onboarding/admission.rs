@@ -47,6 +47,11 @@ async fn register(stage: &Stage) {
     stage.control.create_cluster_secret(stage.proxy.port(), AGENT).await.unwrap();
 }
 
+async fn block(stage: &Stage, entry: &Revoked) {
+    let map = json!({"metadata": {"name": blocklist::NAME}, "data": {entry.to_string(): "stolen"}});
+    maps(stage).create(&PostParams::default(), &serde_json::from_value(map).unwrap()).await.unwrap();
+}
+
 /// Returns the principal's answer to a renewal without a signing request, which it reads last.
 async fn renewal_error(stage: &Stage, certificate: &TlsCredentials) -> String {
     let tls = ClientTls::new(certificate, Policy { alpn: Alpn::H2, ..Policy::default() }).unwrap();
@@ -89,6 +94,31 @@ async fn pruned_cluster_secret_deletes_no_workload() {
     register(&stage).await;
     until_connected(&edge).await;
     generate("second").await;
+    stage.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn running_agent_keeps_its_name_without_its_secret() {
+    let stage = Stage::start(&[]).await;
+    let gone = "edge-2";
+    let mut edges = Vec::new();
+    for agent in [AGENT, gone] {
+        stage.control.create_cluster_secret(stage.proxy.port(), agent).await.unwrap();
+        edges.push(stage.control.edge(agent, &[]).await.unwrap());
+        until_entry(&stage, agent, "its cluster", |entry| entry.registered && entry.cluster.is_some()).await;
+    }
+    let secrets: Api<Secret> = Api::namespaced(stage.control.client(), NAMESPACE);
+    secrets.delete("cluster-edge-1", &DeleteParams::default()).await.unwrap();
+    until_refused(&stage, AGENT, RefusalReason::SecretGone).await;
+
+    // The other agent is deleted later. So when its name is free, the principal has decided about the first one's, too.
+    secrets.delete("cluster-edge-2", &DeleteParams::default()).await.unwrap();
+    until_refused(&stage, gone, RefusalReason::SecretGone).await;
+    block(&stage, &Revoked::Name(gone.parse().unwrap())).await;
+    until_entry(&stage, gone, "a free name", |entry| entry.cluster.is_none()).await;
+    let entry = agent_registry::read(&maps(&stage), &AGENT.parse().unwrap()).await.unwrap();
+    assert!(!entry.admits("another cluster", clock::now()));
     stage.end().await;
 }
 
@@ -137,9 +167,7 @@ async fn revoked_intermediate_and_expiry_are_reported() {
     let signer = stage.control.ca.issue_intermediate("signer", clock::now(), DAY).unwrap();
     let certificate = TlsCredentials { ca: expired.ca, ..issued_by(&signer) };
     let _edge = stage.agent(stage.known_cluster(AGENT, &certificate).await).await;
-    let entry = Revoked::CaKey(signer.certificate().key_fingerprint.clone()).to_string();
-    let map = json!({"metadata": {"name": blocklist::NAME}, "data": {entry: "leaked"}});
-    maps(&stage).create(&PostParams::default(), &serde_json::from_value(map).unwrap()).await.unwrap();
+    block(&stage, &Revoked::CaKey(signer.certificate().key_fingerprint.clone())).await;
     until_refused(&stage, AGENT, RefusalReason::CertificateRevoked).await;
     stage.end().await;
 }
