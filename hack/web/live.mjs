@@ -240,8 +240,8 @@ async function checkFilters(viewer) {
 
 async function checkIncidents(viewer, fleet) {
   await check("pause names its clusters until it ends", async () => {
-    await fleet.command("fleet", "pause", "--agent=eu-turku", "--reason=bad images", "--for=2h");
-    await viewer.shows("#paused", /1 of 10 clusters is paused: eu-turku.*bad images \(agent=eu-turku\).*ends in/s);
+    await fleet.command("fleet", "pause", "--agent=eu-turku", "--reason=bad \u202eimages", "--for=2h");
+    await viewer.shows("#paused", /1 of 10 clusters is paused: eu-turku.*bad \ufffdimages \(agent=eu-turku\).*ends in/s);
     await fleet.command("fleet", "resume", "--agent=eu-turku");
     await viewer.until(() => viewer.page.locator("#paused").isHidden());
   });
@@ -283,7 +283,7 @@ async function checkLaterLogins(viewer, fleet) {
     await page.getByRole("button", { name: "Log out" }).click();
     await page.getByLabel("User").waitFor();
     assert.equal(await page.evaluate(() => sessionStorage.length), 0);
-    assert.doesNotMatch(await page.content(), /eu-oslo|guestbook|bad images/);
+    assert.doesNotMatch(await page.content(), /eu-oslo|guestbook|bad .images/);
     viewer.expectConsole(REFUSED);
     await viewer.logIn(ADA);
     await viewer.untilState("eu-oslo", "connected");
