@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Connects agents to a principal with identities from real SPIRE servers: by mTLS in one trust domain, and by JWT from a federated
-# one. Checks rotation, a restart of SPIRE, and refusals. It has fixed ports; `make spire` gives it a network namespace.
+# one. Checks rotation, a restart of SPIRE, refusals and removal. It has fixed ports; `make spire` gives it a network namespace.
 #
 #   hack/kube.sh up --clusters 2 --crds manifests/crds -- hack/spire.sh target/debug
 set -euo pipefail
@@ -142,4 +142,19 @@ arrives by-jwt
 stop principal
 principal jwt --auth 'spiffe-jwt:^spiffe://hub\.test/(.+)'
 await grep 'spiffe://edge.test/edge-1 does not match' agent.log
+
+# SPIRE goes on issuing identities to a deleted agent.
+stop principal
+principal jwt
+arrives before-deletion
+"$program" agent delete edge-1 --kubecontext cluster-0 --yes --force
+await grep 'agent edge-1 is refused: it was deleted' agent.log
+for method in jwt mtls; do
+  stop agent
+  stop principal
+  principal "$method"
+  agent hub.test "$method" "${pinned[@]}"
+  await grep 'agent edge-1 is refused: it was deleted' agent.log
+done
+[ -z "$(kubectl --context cluster-0 -n argocd get secret cluster-edge-1 --ignore-not-found)" ]
 echo "spire.sh: ok"
