@@ -138,7 +138,7 @@ fn possibly_newer(copy: &Object, pinned: &Spec, purpose: Purpose) -> Option<Spec
     if is_newest && !Application::of(copy).has_operation() {
         return None;
     }
-    deployments::last_begun(copy, &written)
+    deployments::sync_of_branch(copy).or_else(|| deployments::last_begun(copy, &written))
 }
 
 /// The agent's word on an Application whose copy has another spec than the rollout has sent.
@@ -221,6 +221,19 @@ mod tests {
             copy.set_field("status", Some(json!({"operationState": state})));
             let kept = kept_spec(&wanted, &copy).map(|spec| spec.targets()[0].clone());
             assert_eq!(kept, expected.map(commit), "{case}");
+        }
+    }
+
+    #[test]
+    fn manual_sync_that_has_not_begun_is_kept() {
+        for (is_dry_run, expected) in [(false, Some('2')), (true, None)] {
+            let mut wanted = application(&commit('1'), "new");
+            wanted.annotate(annotation::ROLLOUT_PIN, "stay");
+            let mut copy = application("main", "old");
+            let sync = json!({"source": source("main"), "revision": commit('2'), "dryRun": is_dry_run});
+            copy.set_field("operation", Some(json!({"sync": sync, "initiatedBy": {"username": "admin"}})));
+            let kept = kept_spec(&wanted, &copy).map(|spec| spec.targets()[0].clone());
+            assert_eq!(kept, expected.map(commit), "dry run: {is_dry_run}");
         }
     }
 

@@ -52,7 +52,16 @@ pub(crate) fn last_begun(application: &Object, spec: &Spec) -> Option<Spec> {
 
 /// Returns the exact spec of an automated sync that is requested or running, if Argo CD has found its commit on a branch.
 pub(crate) fn automated_sync_of_branch(application: &Object) -> Option<Spec> {
-    let sync = Application::of(application).operation().filter(|operation| operation.is_automated())?.sync();
+    let is_automated = Application::of(application).operation()?.is_automated();
+    if is_automated { sync_of_branch(application) } else { None }
+}
+
+/// Returns the same for any sync that is no dry run. Only on a copy does that mean that the cluster will deploy the spec.
+pub(crate) fn sync_of_branch(application: &Object) -> Option<Spec> {
+    let sync = Application::of(application).operation()?.sync();
+    if sync.is_dry_run() {
+        return None;
+    }
     let followed = Spec::of_application(application).with_sources(sync.sources()).filter(Spec::floats)?;
     // With `retry.refresh`, each attempt resolves the branch again (`processRequestedAppOperation`, Argo CD 3.4).
     let status = Application::of(application).status();
