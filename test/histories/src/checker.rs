@@ -79,6 +79,7 @@ pub enum Exception {
     RenamedDependentWaits,
     DependencyPinnedUnderRollout,
     RenameNotRolledBack,
+    StaleAutomatedSync,
     PassDeploysPin,
     RollingSyncMissesPin,
     RollingSyncReplacesRequest,

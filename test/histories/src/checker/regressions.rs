@@ -12,7 +12,9 @@ use crate::step::{App, Operation, RolloutCommand, Step, Target};
 
 pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
     for deployment in timeline.deployments() {
-        if let Some((breach, detail)) = judge(timeline, &deployment) {
+        if is_stale_automated_sync(timeline, &deployment) {
+            verdict.excuse(Exception::StaleAutomatedSync);
+        } else if let Some((breach, detail)) = judge(timeline, &deployment) {
             verdict.report(breach, deployment.target, deployment.at, detail);
         } else if is_abandoned(timeline, &deployment, deployment.at) {
             verdict.excuse(Exception::SyncAlreadyOnCluster);
@@ -25,6 +27,26 @@ pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
             Fact::Runs(Some(_)) | Fact::ClaimCreated | Fact::SyncArrived(_) | Fact::Listed(_) => {}
         }
     }
+}
+
+/// Returns true if Argo CD itself takes a manual sync back for a moment. When the resources change, it compares them with the commit
+/// of its last comparison (`CompareWithRecent`), and can start an automated sync from that. Nothing may have pinned the Application.
+fn is_stale_automated_sync(timeline: &Timeline<'_>, deployment: &Deployment) -> bool {
+    let Deployment { target, from, to, at, requested_at, is_manual, .. } = *deployment;
+    let follows_dependency =
+        timeline.history.features.is_dependent(target.app) && !timeline.has(Feature::FixedDb);
+    let Some(newer) = from.filter(|from| from.commit > to.commit && from.edit == to.edit) else {
+        return false;
+    };
+    if is_manual || follows_dependency || timeline.may_be_pinned(target, requested_at) {
+        return false;
+    }
+    let has_just_synced = timeline.deployments().iter().any(|manual| {
+        manual.is_manual
+            && (manual.target, manual.from, manual.to) == (target, Some(to), newer)
+            && manual.at.abs_diff(requested_at) <= WATCH_LAG
+    });
+    has_just_synced && timeline.version(target, at + REACTION).is_some_and(|later| later.includes(newer))
 }
 
 fn judge(timeline: &Timeline<'_>, deployment: &Deployment) -> Option<(Breach, String)> {

@@ -136,6 +136,18 @@ fn older_version_without_request_went_back() {
 }
 
 #[test]
+fn automated_sync_may_undo_a_manual_one_for_a_moment() {
+    let case = Case {
+        promise: Promise::NoRegression,
+        features: "automated",
+        common: "50 commit good by poll; 51 sync edge-1/web =2; 51 edge-1/web manual 2; 52 edge-1/web runs 2",
+    };
+    case.needs("53 edge-1/web automated 1; 54 edge-1/web runs 1; 55 edge-1/web runs 2", StaleAutomatedSync);
+    case.breaks("53 edge-1/web automated 1; 54 edge-1/web runs 1", WentBack);
+    case.breaks("63 edge-1/web automated 1; 64 edge-1/web runs 1; 65 edge-1/web runs 2", WentBack);
+}
+
+#[test]
 fn older_edit_without_request_went_back() {
     let case = Case {
         promise: Promise::NoRegression,
