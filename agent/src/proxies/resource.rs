@@ -49,6 +49,8 @@ pub struct ProxyConfig {
     /// If true, only requests that read are allowed, even if the policy allows more. Upgraded connections in the tunnel, such as
     /// terminals, are refused, too.
     pub read_only: bool,
+    /// If true, requests that could read a Secret are refused, even if the policy allows them.
+    pub denies_secrets: bool,
     /// If true, each request runs at the API server as the user whom the principal names, so that this user's RBAC applies in
     /// addition to the policy. Requests without a user, which includes all those of argocd-agent principals, are then refused.
     pub impersonate: bool,

@@ -107,7 +107,13 @@ impl Builder {
     /// An agent's side of the resource proxy, which passes all requests.
     pub fn open_proxy(api_server: ApiServer) -> tiphys_agent::ProxyConfig {
         let policy = watch::channel(ProxyPolicy::All).1;
-        tiphys_agent::ProxyConfig { api_server, policy, read_only: false, impersonate: false }
+        tiphys_agent::ProxyConfig {
+            api_server,
+            policy,
+            read_only: false,
+            denies_secrets: false,
+            impersonate: false,
+        }
     }
 
     /// Connection settings of the agent `name` for the principal at this port.

@@ -14,7 +14,7 @@ use kube::discovery::{self, Scope};
 use kube::error::DiscoveryError;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tiphys_kube::client::is_not_found;
+use tiphys_kube::client::{is_forbidden, is_not_found};
 use tiphys_kube::informer::Store;
 use tiphys_model::api_request::ResourcePath;
 use tiphys_model::argocd::Application;
@@ -177,7 +177,29 @@ impl ApplicationObjects {
             return false;
         }
         let Some(name) = &object.metadata.name else { return false };
-        self.applications.all().iter().any(|application| lists_crd(application, &object.group, name))
+        self.is_in_status(&object.group, CRD_KIND, "", name)
+    }
+
+    /// Returns true if the status of an Application lists an owner of `object`. This needs no permission to read the owner.
+    fn is_listed_owner(&self, object: &Candidate, owner: &OwnerReference) -> bool {
+        let group = owner.api_version.split_once('/').map_or("", |(group, _)| group);
+        let namespace = object.metadata.namespace.as_deref().unwrap_or_default();
+        self.is_in_status(group, &owner.kind, namespace, &owner.name)
+    }
+
+    /// Returns true if an Application's status lists this object, in `namespace` or without one, as compared with Git. An object
+    /// that the AppProject forbids is listed with another sync status.
+    fn is_in_status(&self, group: &str, kind: &str, namespace: &str, name: &str) -> bool {
+        self.applications.all().iter().any(|application| {
+            // Searching the text is much cheaper than parsing it, and few Applications have the kind.
+            let has_kind = application.status.as_ref().is_some_and(|status| status.text().contains(kind));
+            has_kind
+                && Application::of(application).status().resources().any(|listed| {
+                    (listed.group(), listed.kind(), listed.name()) == (group, kind, name)
+                        && ["", namespace].contains(&listed.namespace())
+                        && listed.sync_status().is_some_and(|sync| sync.is_compared())
+                })
+        })
     }
 
     /// Returns true if the object belongs to an Application, or if an owner does, up to [`GENERATIONS`] levels above it. Parents
@@ -196,7 +218,13 @@ impl ApplicationObjects {
             let mut owners = Vec::new();
             for object in &generation {
                 for owner in object.metadata.owner_references.iter().flatten().take(OWNERS) {
-                    owners.extend(self.owner(object, owner).await.map_err(|error| refused(&error))?);
+                    match self.owner(object, owner).await {
+                        Ok(found) => owners.extend(found),
+                        Err(error) if is_forbidden(&error) && self.is_listed_owner(object, owner) => {
+                            return Ok(true);
+                        }
+                        Err(error) => return Err(refused(&error)),
+                    }
                 }
                 owners.extend(self.unnamed_parents(object).await.map_err(|error| refused(&error))?);
             }
@@ -307,22 +335,6 @@ impl ApplicationObjects {
         kinds.insert(kind, found.clone());
         Ok(Some(found))
     }
-}
-
-/// Returns true if an Application's status lists the CRD `name` as compared with Git. A CRD that the AppProject forbids is listed
-/// with another sync status.
-fn lists_crd(application: &Object, group: &str, name: &str) -> bool {
-    // Searching the text is much cheaper than parsing it, and few Applications have CRDs.
-    if !application.status.as_ref().is_some_and(|status| status.text().contains(CRD_KIND)) {
-        return false;
-    }
-    let status = Application::of(application).status();
-    status.resources().any(|listed| {
-        listed.group() == group
-            && listed.kind() == CRD_KIND
-            && listed.name() == name
-            && listed.sync_status().is_some_and(|sync| sync.is_compared())
-    })
 }
 
 /// Returns each pair of a template's and a StatefulSet's name from which Kubernetes may have made a volume claim. The claim's name

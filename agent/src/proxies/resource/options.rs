@@ -23,6 +23,9 @@ pub(crate) struct ProxyOptions {
     /// Allow only reading, whatever the policy says
     #[arg(long, env = "TIPHYS_AGENT_PROXY_READ_ONLY", action = ArgAction::Set, default_value = "false")]
     proxy_read_only: bool,
+    /// Refuse Secrets, and all subresources but log, scale and status, whatever the policy says
+    #[arg(long, env = "TIPHYS_AGENT_PROXY_DENY_SECRETS", action = ArgAction::Set, default_value = "false")]
+    proxy_deny_secrets: bool,
     /// Impersonate the caller, so that this cluster's RBAC decides; this agent must be allowed to impersonate
     #[arg(long, env = "TIPHYS_AGENT_PROXY_IMPERSONATE", action = ArgAction::Set, default_value = "false")]
     proxy_impersonate: bool,
@@ -34,6 +37,8 @@ pub struct ProxySettings {
     pub policy: PolicySource,
     /// Allows only requests that read, even if the policy allows more.
     pub read_only: bool,
+    /// If true, requests that could read a Secret are refused, even if the policy allows them.
+    pub denies_secrets: bool,
     /// If true, each request runs at the API server as the user whom the principal names, so that this user's RBAC applies in
     /// addition to the policy.
     pub impersonate: bool,
@@ -75,6 +80,7 @@ impl ProxyOptions {
         Ok(Some(ProxySettings {
             policy,
             read_only: self.proxy_read_only,
+            denies_secrets: self.proxy_deny_secrets,
             impersonate: self.proxy_impersonate,
         }))
     }

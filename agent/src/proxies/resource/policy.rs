@@ -76,6 +76,17 @@ impl Policy {
     }
 }
 
+/// Returns true if a request is about Secrets, or could lead to them.
+///
+/// RBAC's `get` on all resources includes all subresources. Some of them run commands, such as `nodes/proxy`, and aggregated APIs
+/// add their own. So only those are let through that are known to be harmless.
+pub(super) fn may_expose_secrets(request: &ApiRequest) -> bool {
+    let Target::Resource(path) = &request.target else { return false };
+    let is_secret = path.group.is_empty() && path.resource == "secrets";
+    let is_plain = ["", "log", "scale", "status"].contains(&path.subresource.as_str());
+    is_secret || !is_plain || request.verb == "proxy"
+}
+
 /// Returns true for the paths of API discovery, version and health. Every client needs them, and they contain no user data.
 fn is_discovery(path: &str) -> bool {
     let below =

@@ -14,7 +14,7 @@ use tiphys_net::http::refusal::Refusal;
 use tiphys_net::transport::tunnel::{StrictBody, upgrade};
 use tokio_util::sync::CancellationToken;
 
-use super::policy::{Condition, OPENED_BY, Verdict};
+use super::policy::{Condition, OPENED_BY, Verdict, may_expose_secrets};
 use super::{Proxy, bad_request, forbidden, impersonation};
 
 /// The largest new object that the agent reads to check its owner and spec, in bytes. A larger one is refused. API servers have
@@ -99,6 +99,11 @@ impl Proxy {
             && self.runner_namespace.as_ref() == Some(&path.namespace)
         {
             let why = "ports in the namespace of the runner are not forwarded, because it would believe any user's name";
+            return Err(forbidden(why.to_owned()));
+        }
+        if self.config.denies_secrets && may_expose_secrets(asked) {
+            let why = "the agent refuses Secrets, and terminals and proxies that lead to them (--proxy-deny-secrets, which \
+                       resourceProxy.role=read sets)";
             return Err(forbidden(why.to_owned()));
         }
         match self.config.policy.borrow().evaluate(asked, self.config.read_only) {

@@ -19,7 +19,7 @@ lists only the roles that it adds or changes.
 const TABLE_HEAD: &str = "\n| resources | names | verbs | purpose |\n|---|---|---|---|\n";
 
 /// The headings of the page, each with its file in `manifests/kustomize`. A role is listed under the first one that has it.
-const FILES: [(&str, &str); 11] = [
+const FILES: [(&str, &str); 12] = [
     ("Principal", "principal/install.yaml"),
     ("Principal that creates namespaces", "components/principal-namespace-creation/roles.yaml"),
     ("Principal with replicas", "components/principal-replicas/roles.yaml"),
@@ -29,6 +29,7 @@ const FILES: [(&str, &str); 11] = [
     ("Managed agent", "agent-managed/install.yaml"),
     ("Managed agent in all namespaces", "agent-managed-cluster-wide/install.yaml"),
     ("Autonomous agent", "agent-autonomous/install.yaml"),
+    ("Agent with `resourceProxy.role: read`", "components/agent-resource-proxy-read/roles.yaml"),
     ("Agent with `resourceProxy.role: all`", "components/agent-resource-proxy-all/roles.yaml"),
     ("Agent with `runner.enabled`", "runner/install.yaml"),
 ];

@@ -103,7 +103,12 @@ spec:
         - name: argocd-agent-agent
           image: {{ include "tiphys-agent.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- if eq .Values.resourceProxy.role "read" }}
+          # These are flags, because an image that lacks them would ignore variables, and pass Secrets on.
+          args: [agent, --proxy-deny-secrets{{ if not .Values.resourceProxy.rules }}, --proxy-read-only{{ end }}]
+          {{- else }}
           args: [agent]
+          {{- end }}
           ports:
             {{- with include "tiphys-agent.port" (list . "agent.metrics.port" 8181) | int }}
             - name: metrics

@@ -3,22 +3,23 @@
 {{- $impersonates := eq (include "tiphys-agent.param" (list . "agent.proxy-impersonate")) "true" }}
 {{- $role := .Values.resourceProxy.role }}
 {{- if and $served .Values.rbac.create }}
-{{- if has $role (list "view" "edit") }}
+{{- $builtIn := get (dict "view" "view" "read" "view" "edit" "edit") $role }}
+{{- if $builtIn }}
 # Kubernetes' own role, which includes rules that are aggregated into it.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
-  name: {{ $name }}-{{ $role }}
+  name: {{ $name }}-{{ $builtIn }}
   {{- include "tiphys-agent.clusterMetadata" . | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
-  name: {{ $role }}
+  name: {{ $builtIn }}
 subjects:
   {{- include "tiphys-agent.subject" . | nindent 2 }}
 ---
 {{- end }}
-{{- if or (eq $role "all") .Values.resourceProxy.rules $impersonates }}
+{{- if or (has $role (list "read" "all")) .Values.resourceProxy.rules $impersonates }}
 # Requests through the resource proxy have these permissions, as far as the agent's proxy policy allows them.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -26,6 +27,12 @@ metadata:
   name: {{ $name }}
   {{- include "tiphys-agent.clusterMetadata" . | nindent 2 }}
 rules:
+  {{- if eq $role "read" }}
+  # RBAC cannot leave out Secrets, so the agent refuses them itself.
+  - apiGroups: ["*"]
+    resources: ["*"]
+    verbs: [get]
+  {{- end }}
   {{- if eq $role "all" }}
   - apiGroups: ["*"]
     resources: ["*"]

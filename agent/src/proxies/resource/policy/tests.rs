@@ -216,3 +216,23 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn secrets_and_ways_to_them_are_recognised() {
+    for (text, expected) in [
+        ("GET /api/v1/namespaces/a/secrets/b", true),
+        ("GET /api/v1/%73ecrets", true),
+        ("GET /api/v1/watch/namespaces/a/secrets", true),
+        ("PATCH /api/v1/namespaces/a/secrets/b?dryRun=All", true),
+        ("GET /api/v1/namespaces/a/pods/b/exec", true),
+        ("GET /api/v1/nodes/a/proxy/pods", true),
+        ("GET /api/v1/proxy/nodes/a", true),
+        ("GET /apis/image.openshift.io/v1/namespaces/a/imagestreams/b/secrets", true),
+        ("GET /api/v1/namespaces/secrets", false),
+        ("GET /api/v1/namespaces/a/pods/secrets/log", false),
+        ("GET /apis/external-secrets.io/v1/namespaces/a/externalsecrets/b", false),
+        ("GET /version", false),
+    ] {
+        assert_eq!(may_expose_secrets(&request(text)), expected, "{text}");
+    }
+}

@@ -212,6 +212,7 @@ impl Fleet {
             api_server: served.api_server.unwrap_or_else(|| cluster.api_server().unwrap()),
             policy: served.policy,
             read_only: served.read_only,
+            denies_secrets: false,
             impersonate: served.impersonate,
         });
         let mut link = self.link(dial);

@@ -1,0 +1,2 @@
+params: {agent.mode: managed, agent.server.address: principal.example.com}
+resourceProxy: {role: read}
