@@ -25,6 +25,10 @@ use crate::fleet::sessions::ping::wait_for_silence;
 use crate::fleet::sessions::{BACKOFF, Link, Ping, Tunnel};
 use crate::proxies::resource::Proxy;
 
+/// For a proxy that passes gRPC, the tunnel is one endless request. nginx, for example, ends it after 1 MB.
+const BEHIND_PROXY: &str =
+    "if large responses cause this, a proxy may limit requests: set --enable-websocket on both sides";
+
 /// The features that answer the principal's requests in the tunnel: the resource proxy, the link to the runner, and the sink of
 /// messages. The host in a request's URL selects one.
 #[derive(Clone)]
@@ -134,7 +138,7 @@ async fn serve_tunnel(
         biased;
         served = tunnel::serve(io, 1, service) => match served {
             Ok(()) => tracing::info!("tunnel ended"),
-            Err(error) => tracing::warn!(%error, "tunnel broke"),
+            Err(error) => tracing::warn!(%error, remedy = BEHIND_PROXY, "tunnel broke"),
         },
         _ = wait_for_silence(ping, ping_interval, AGENT_PING_TIMEOUT) => {
             tracing::warn!("the tunnel's principal has fallen silent");
