@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use clap::Args;
 use tiphys_core::process::options::{
-    Compatibility, ConfigFile, ListenAddress, Logging, Problems, TraceCollector, check_message_size,
-    check_ports, non_zero,
+    ArgoCdOptions, Compatibility, ConfigFile, ListenAddress, Logging, Problems, TraceCollector,
+    check_message_size, check_ports, non_zero,
 };
 use tiphys_core::security::auth_rule::{AuthRule, CertificateField};
 use tiphys_core::security::tls::Policy;
@@ -48,6 +48,7 @@ pub use crate::fleet::sessions::token_key::TokenKey;
 use crate::ha::replicas::options::PeerOptions;
 use crate::ha::standby::options::SiteOptions;
 pub use crate::ha::standby::options::SiteSettings;
+pub use crate::metrics::ExportedLabels;
 pub use crate::proxies::redis::options::RedisProxy;
 use crate::proxies::redis::options::RedisProxyOptions;
 use crate::proxies::repo_server::options::RepoServerOptions;
@@ -75,6 +76,8 @@ pub struct Options {
     proxy: ProxyOptions,
     #[command(flatten)]
     onboarding: OnboardingOptions,
+    #[command(flatten)]
+    argocd: ArgoCdOptions,
     #[command(flatten)]
     redis: RedisOptions,
     #[command(flatten)]
@@ -235,7 +238,11 @@ impl Options {
         // The control plane's API server and Redis.
         let embedded = problems.ok_or_record_all(self.embedded.check(&self.kubernetes));
         let kubernetes = problems.ok_or_record_all(self.kubernetes.check(self.embedded.is_enabled()));
-        let redis = problems.ok_or_record_all(self.redis.check(self.embedded.is_enabled(), &mut notices));
+        let redis = problems.ok_or_record_all(self.redis.check(
+            &self.argocd,
+            self.embedded.is_enabled(),
+            &mut notices,
+        ));
         let policy = match &transport {
             Some(Transport::Tls { policy, .. }) => policy.clone(),
             Some(Transport::Plaintext) | None => Policy::default(),
@@ -262,7 +269,7 @@ impl Options {
         ]));
 
         // The remaining features.
-        let repo_server = problems.ok_or_record_all(self.repo_server.check());
+        let repo_server = problems.ok_or_record_all(self.repo_server.check(&self.argocd));
         let kafka = problems.ok_or_record_all(self.kafka.check(&mut notices));
         let web = problems.ok_or_record(self.web.check(transport.as_ref()));
         let collector = problems.ok_or_record(self.process.collector());

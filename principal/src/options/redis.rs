@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use tiphys_core::process::options::Problems;
+use tiphys_core::process::options::{ArgoCdOptions, ArgoCdService, Problems};
 use tiphys_model::cluster::Compression;
 use tiphys_sync::redis;
 
 /// The address of Argo CD's Redis if the principal runs in the same cluster and namespace.
-const DEFAULT_ADDRESS: &str = "argocd-redis:6379";
+const DEFAULT_ADDRESS: &str = ArgoCdService::Redis.default_address();
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Redis of Argo CD")]
@@ -51,11 +51,13 @@ impl RedisOptions {
     /// `--embedded`, the default address counts as none, because it names a Service.
     pub(super) fn check(
         &self,
+        argocd: &ArgoCdOptions,
         is_embedded: bool,
         notices: &mut Vec<String>,
     ) -> Result<Option<redis::Access>, Problems> {
-        let none_given = is_embedded && self.redis_server_address == DEFAULT_ADDRESS;
-        let address = if none_given { "" } else { self.redis_server_address.as_str() };
+        let address = argocd.redis_address(&self.redis_server_address);
+        let none_given = is_embedded && address == DEFAULT_ADDRESS;
+        let address = if none_given { "" } else { address.as_str() };
         redis::RedisOptions {
             address: ("--redis-server-address", address),
             username: None,

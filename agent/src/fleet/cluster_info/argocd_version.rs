@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
-use kube::api::{Api, ListParams};
+use kube::api::Api;
 use tiphys_model::cluster_facts::ClusterFacts;
 use tiphys_model::versions::{MinorVersion, argocd_version};
 
-use super::controller::POD_LABEL;
+use super::controller::controller_pods;
 use crate::fleet::sessions::report::ReportTopic;
 
 /// How often the pods are listed. The agent's Role does not allow a watch, and an upgrade of Argo CD does not restart the agent.
@@ -15,11 +15,10 @@ const INTERVAL: Duration = Duration::from_mins(1);
 
 /// Reads the version into the report periodically. Never returns.
 pub(super) async fn follow(topic: &ReportTopic<ClusterFacts>, pods: &Api<Pod>) {
-    let selection = ListParams::default().labels(POD_LABEL);
     loop {
-        match pods.list(&selection).await {
+        match controller_pods(pods).await {
             Ok(list) => {
-                if let Some(version) = running_version(&list.items) {
+                if let Some(version) = running_version(&list) {
                     topic.update(|known| known.argocd_version = Some(version.to_owned()));
                 }
             }

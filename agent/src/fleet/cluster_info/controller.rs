@@ -27,7 +27,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::detector::{Action, Detector, Observation};
-pub(super) use self::evidence::POD_LABEL;
+pub(super) use self::evidence::controller_pods;
 use self::evidence::{Evidence, Heartbeat, read_heartbeat, read_pods};
 use self::stored::Stall;
 use crate::argocd_settings::ArgoCdSettings;

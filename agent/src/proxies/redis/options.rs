@@ -3,14 +3,15 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use tiphys_core::process::options::Problems;
+use tiphys_core::process::options::{ArgoCdOptions, ArgoCdService, Problems};
 use tiphys_sync::redis;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Redis of Argo CD, for the control plane's view of this cluster")]
 pub(crate) struct RedisOptions {
     /// Address of this cluster's Redis; with none, the control plane sees no cluster statistics and no resource trees
-    #[arg(long, env = "REDIS_ADDR", value_name = "HOST:PORT", default_value = "argocd-redis:6379")]
+    #[arg(long, env = "REDIS_ADDR", value_name = "HOST:PORT")]
+    #[arg(default_value = ArgoCdService::Redis.default_address())]
     redis_addr: String,
     /// User of Redis
     #[arg(long, env = "REDIS_USERNAME", value_name = "NAME")]
@@ -34,13 +35,16 @@ pub(crate) struct RedisOptions {
     /// INSECURE: accept any certificate from Redis
     #[arg(long, env = "ARGOCD_AGENT_REDIS_TLS_INSECURE", action = ArgAction::Set, default_value = "false")]
     redis_tls_insecure: bool,
+    #[command(flatten)]
+    argocd: ArgoCdOptions,
 }
 
 impl RedisOptions {
     /// Checks the options, and returns how to access Redis, or `None` for `--redis-addr none`. Warnings are added to `notices`.
     pub(crate) fn check(&self, notices: &mut Vec<String>) -> Result<Option<redis::Access>, Problems> {
+        let address = self.argocd.redis_address(&self.redis_addr);
         let access = redis::RedisOptions {
-            address: ("--redis-addr", &self.redis_addr),
+            address: ("--redis-addr", &address),
             username: self.redis_username.as_deref(),
             password: self.redis_password.as_deref(),
             folder: self.redis_creds_dir_path.as_deref(),

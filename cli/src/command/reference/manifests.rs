@@ -37,7 +37,7 @@ const HEAD: &str = "\
 Generated from the binary (`make generate`). Manifests and charts read each option from a
 key of the ConfigMap `argocd-agent-params`, to whose name the agent's chart appends a hash. Keys that argocd-agent's manifests
 also have are the same.
-[Options](options.md) describes each option. The Redis password comes from the Secret `argocd-redis`, key `auth`.
+[Options](options.md) describes each option. The address and the password of Redis [come from Argo CD](argo-cd-setup.md#redis).
 ";
 
 const TABLE_HEAD: &str = "\n| key | option | environment variable |\n|---|---|---|\n";
@@ -48,6 +48,10 @@ const ENVIRONMENT_HEAD: &str = "\
 - name: REDIS_PASSWORD
   valueFrom:
     secretKeyRef: {name: argocd-redis, key: auth, optional: true}";
+
+/// The variables that are read from Argo CD's own ConfigMap, with their keys there.
+const FROM_ARGO_CD: [(&str, &str); 2] =
+    [("TIPHYS_ARGOCD_REDIS_SERVER", "redis.server"), ("TIPHYS_ARGOCD_REPO_SERVER", "repo.server")];
 
 /// The regular expression for a duration: a plain number, or numbers with units as in `1h30m`.
 const DURATION_PATTERN: &str = "^([0-9]+|([0-9]+([.][0-9]+)?(ns|us|ms|s|m|h|d))*)$";
@@ -95,6 +99,7 @@ fn parameters<'a>(program: &'a Command, side: &str) -> Vec<Parameter<'a>> {
     for arg in program.find_subcommand(side).unwrap().get_arguments() {
         if let Some(variable) = variable_of(arg)
             && !WITHOUT_KEY.contains(&variable.as_str())
+            && FROM_ARGO_CD.iter().all(|(name, _)| *name != variable)
         {
             let key = key_of(side, &variable);
             parameters.push(Parameter { variable, key, arg });
@@ -104,12 +109,20 @@ fn parameters<'a>(program: &'a Command, side: &str) -> Vec<Parameter<'a>> {
 }
 
 /// Returns the list `env` of a container in YAML, without a line break at its end.
-fn environment(parameters: &[Parameter<'_>]) -> String {
+fn environment(command: &Command, parameters: &[Parameter<'_>]) -> String {
     let mut lines = vec![ENVIRONMENT_HEAD.to_owned()];
-    for Parameter { variable, key, .. } in parameters {
+    let mut add = |variable: &str, config_map: &str, key: &str| {
         lines.push(format!("- name: {variable}"));
         lines.push("  valueFrom:".to_owned());
-        lines.push(format!("    configMapKeyRef: {{name: argocd-agent-params, key: {key}, optional: true}}"));
+        lines.push(format!("    configMapKeyRef: {{name: {config_map}, key: {key}, optional: true}}"));
+    };
+    for (variable, key) in FROM_ARGO_CD {
+        if command.get_arguments().filter_map(variable_of).any(|known| known == variable) {
+            add(variable, "argocd-cmd-params-cm", key);
+        }
+    }
+    for Parameter { variable, key, .. } in parameters {
+        add(variable, "argocd-agent-params", key);
     }
     lines.join("\n")
 }
@@ -197,7 +210,8 @@ fn manifests_contain_all_options() {
     let mut page = HEAD.to_owned();
     for side in SIDES {
         let parameters = parameters(&program, side);
-        keep(&format!("manifests/helm/tiphys-{side}/files/environment.yaml"), &environment(&parameters));
+        let variables = environment(program.find_subcommand(side).unwrap(), &parameters);
+        keep(&format!("manifests/helm/tiphys-{side}/files/environment.yaml"), &variables);
         let schema_path = format!("manifests/helm/tiphys-{side}/values.schema.json");
         keep(&schema_path, &with_parameters(&read(&schema_path), &parameters));
         page.push_str(&section(side, &parameters));

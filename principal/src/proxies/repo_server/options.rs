@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use tiphys_core::process::options::{HostPort, Problems};
+use tiphys_core::process::options::{ArgoCdOptions, ArgoCdService, HostPort, Problems};
 use tiphys_model::pattern::NamePattern;
 
 #[derive(Debug, Clone, Args)]
@@ -18,8 +18,11 @@ pub(crate) struct RepoServerOptions {
     compare_rollout_manifests: bool,
     /// Address of the control plane's repo-server
     #[arg(long, env = "TIPHYS_PRINCIPAL_REPO_SERVER_ADDRESS", value_name = "HOST:PORT")]
-    #[arg(default_value = "argocd-repo-server:8081")]
+    #[arg(default_value = ArgoCdService::RepoServer.default_address())]
     repo_server_address: HostPort,
+    /// Argo CD's own repo.server, which the manifests pass on; replaces the default of --repo-server-address
+    #[arg(long, env = "TIPHYS_ARGOCD_REPO_SERVER", value_name = "HOST:PORT")]
+    argocd_repo_server: Option<String>,
     /// Connect to the repo-server without TLS
     #[arg(long, env = "TIPHYS_PRINCIPAL_REPO_SERVER_PLAINTEXT", action = ArgAction::Set, default_value = "false")]
     repo_server_plaintext: bool,
@@ -46,7 +49,7 @@ pub struct RepoServerSettings {
 
 impl RepoServerOptions {
     /// Checks the options for rendering manifests, and returns their settings, or `None` if nothing uses the repo-server.
-    pub(crate) fn check(self) -> Result<Option<RepoServerSettings>, Problems> {
+    pub(crate) fn check(self, argocd: &ArgoCdOptions) -> Result<Option<RepoServerSettings>, Problems> {
         let mut problems = Problems::default();
         let mut agents = Vec::new();
         for text in self.repo_server_agents.iter().map(|text| text.trim()).filter(|text| !text.is_empty()) {
@@ -65,9 +68,13 @@ impl RepoServerOptions {
                 "leave out one of them",
             );
         }
+        let option = self.repo_server_address.to_string();
+        let address = argocd.address(ArgoCdService::RepoServer, &option, self.argocd_repo_server.as_deref());
+        let address = address.parse::<HostPort>().map_err(|invalid| ("--argocd-name", invalid).into());
+        let Some(address) = problems.ok_or_record(address) else { return Err(problems) };
         let settings = RepoServerSettings {
             agents,
-            address: self.repo_server_address,
+            address,
             is_plaintext: self.repo_server_plaintext,
             ca: self.repo_server_ca_path,
             client_secret: self.repo_server_client_secret_name,

@@ -10,6 +10,7 @@
 use std::fmt;
 use std::time::Duration;
 
+mod argocd;
 mod compatibility;
 mod listen;
 mod load;
@@ -19,6 +20,7 @@ mod selector;
 mod tls;
 mod traces;
 
+pub use argocd::{ArgoCdOptions, ArgoCdService};
 pub use compatibility::{Compatibility, CompatibilityOption, CompatibilityTable, Effect, Kind};
 pub use listen::{HostPort, ListenAddress, check_ports};
 pub use load::{
@@ -26,7 +28,7 @@ pub use load::{
     without_credentials,
 };
 pub use logging::{LogFormat, LogLevels, Logging};
-pub use selector::{check_label_selector, check_namespace_name, check_selection};
+pub use selector::{check_label_selector, check_labels, check_namespace_name, check_selection};
 pub use tiphys_model::value::{InvalidValue, boolean, duration, size};
 pub use tls::{KeyPair, Roots, check_private_key, read_text, tls_policy};
 pub use traces::{TraceCollector, trace_collector};

@@ -14,9 +14,8 @@ use tiphys_model::cluster::{ClusterInfo, Compression};
 use tiphys_sync::redis::Redis;
 use tokio::time::timeout;
 
-/// The label that Argo CD's manifests and its Helm chart give the controller's pods.
-pub(in crate::fleet::cluster_info) const POD_LABEL: &str =
-    "app.kubernetes.io/name=argocd-application-controller";
+/// The label that has `NAME-application-controller` on the controller's pods, with Argo CD's manifests, Helm chart and operator.
+const NAME_LABEL: &str = "app.kubernetes.io/name";
 /// The timeout of each read. A slow Redis or API server must not delay an alarm by more than this.
 const READ_TIMEOUT: Duration = Duration::from_secs(4);
 /// The greatest age of a running controller's heartbeat. Its timer fires every ten seconds, and it skips every other time.
@@ -135,7 +134,9 @@ impl Evidence {
             (_, Heartbeat::Beating) | (Pods::Ready, _) => {
                 Some("the controller runs, but hangs or is overloaded".to_owned())
             }
-            (Pods::Missing, _) => Some(format!("no pod with the label {POD_LABEL} runs")),
+            (Pods::Missing, _) => {
+                Some(format!("no pod with the label {NAME_LABEL}=*-application-controller runs"))
+            }
             (Pods::Unknown, Heartbeat::Stopped) => {
                 Some("the controller has stopped writing to Redis".to_owned())
             }
@@ -155,11 +156,18 @@ pub(super) async fn read_heartbeat(redis: Option<&Redis>) -> Heartbeat {
     }
 }
 
+pub(in crate::fleet::cluster_info) async fn controller_pods(api: &Api<Pod>) -> kube::Result<Vec<Pod>> {
+    let mut pods = api.list(&ListParams::default().labels(NAME_LABEL)).await?.items;
+    pods.retain(|pod| {
+        pod.labels().get(NAME_LABEL).is_some_and(|name| name.ends_with("-application-controller"))
+    });
+    Ok(pods)
+}
+
 /// Lists the controller's pods. A failure is no warning, because roles of earlier releases lack the permission.
-pub(super) async fn read_pods(pods: &Api<Pod>) -> Pods {
-    let selection = ListParams::default().labels(POD_LABEL);
-    match timeout(READ_TIMEOUT, pods.list(&selection)).await {
-        Ok(Ok(list)) => Pods::of_all(&list.items, clock::now()),
+pub(super) async fn read_pods(api: &Api<Pod>) -> Pods {
+    match timeout(READ_TIMEOUT, controller_pods(api)).await {
+        Ok(Ok(pods)) => Pods::of_all(&pods, clock::now()),
         Ok(Err(error)) => {
             tracing::debug!(%error, "cannot list the pods of the application controller");
             Pods::Unknown

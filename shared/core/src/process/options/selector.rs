@@ -1,6 +1,8 @@
+use std::collections::BTreeMap;
+
 use tiphys_model::agent::is_dns_label;
 use tiphys_model::pattern::NamePattern;
-use tiphys_model::selector::Selector;
+use tiphys_model::selector::{Selector, is_label};
 use tiphys_model::value::InvalidValue;
 
 use super::{Problem, Problems};
@@ -14,6 +16,24 @@ pub fn check_label_selector(text: &str) -> Result<(), InvalidValue> {
             "write requirements joined by commas, such as app=web,tier!=cache,env in (dev,test),!legacy",
         )
     })
+}
+
+/// Parses the `KEY=VALUE` pairs of an option with labels.
+pub fn check_labels(option: &str, pairs: &[String]) -> Result<BTreeMap<String, String>, Problems> {
+    let mut problems = Problems::default();
+    let mut labels = BTreeMap::new();
+    for text in pairs {
+        match text.trim().split_once('=') {
+            Some((key, value)) if is_label(key, value) && !value.is_empty() => {
+                labels.insert(key.to_owned(), value.to_owned());
+            }
+            Some(_) | None => {
+                problems
+                    .add(format!("{option}: {text:?} is not a label"), "write key=value, such as team=edge");
+            }
+        }
+    }
+    problems.finish(|| Some(labels))
 }
 
 /// Checks that `text` is a valid namespace name (a DNS-1123 label).
