@@ -351,6 +351,7 @@ fn onboarding(settings: &Settings, reader: &Reader) -> (Option<RegistrationConfi
         reader: reader.clone(),
         proxy: wanted.proxy_address.clone(),
         certificate,
+        labels: wanted.secret_labels.clone(),
         ca_secret: wanted.ca_secret.clone(),
     });
     // If registration is on, it provides the credentials of cluster Secrets, also for those that a join creates.

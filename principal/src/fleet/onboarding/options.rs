@@ -1,5 +1,6 @@
 //! Options for new agents: argocd-agent's flags for cluster Secrets, and additional ones for joining.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
@@ -33,6 +34,10 @@ pub(crate) struct OnboardingOptions {
     /// Secret with the client certificate to copy into these cluster Secrets: tls.crt, tls.key and optionally ca.crt
     #[arg(long, env = "ARGOCD_PRINCIPAL_SELF_REGISTRATION_CLIENT_CERT_SECRET", value_name = "NAME")]
     self_registration_client_cert_secret: Option<String>,
+    /// Labels that these cluster Secrets get when they are created, as KEY=VALUE, separated by commas
+    #[arg(long, env = "ARGOCD_PRINCIPAL_SELF_REGISTRATION_SECRET_LABELS", value_name = "LABELS")]
+    #[arg(value_delimiter = ',')]
+    self_registration_secret_labels: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,6 +55,8 @@ pub struct OnboardingSettings {
     /// The name of the Secret with the client certificate that goes into the cluster Secrets of agents that log in. If
     /// it is `None`, a login creates no cluster Secret.
     pub client_certificate: Option<String>,
+    /// The labels of the cluster Secrets that self-registration creates.
+    pub secret_labels: BTreeMap<String, String>,
 }
 
 /// The shortest lifetime that agents' certificates may be given. With a shorter one, agents would renew constantly.
@@ -106,6 +113,8 @@ impl OnboardingOptions {
         } else {
             None
         };
+        let labels =
+            options::check_labels("--self-registration-secret-labels", &self.self_registration_secret_labels);
         let settings = OnboardingSettings {
             enrolment: self.enable_join,
             requires_registration: self.require_registration && !self.enable_self_cluster_registration,
@@ -113,6 +122,7 @@ impl OnboardingOptions {
             ca_secret: ca_secret.to_owned(),
             proxy_address: self.resource_proxy_address,
             client_certificate,
+            secret_labels: problems.ok_or_record_all(labels).unwrap_or_default(),
         };
         problems.finish(|| Some(settings))
     }
@@ -130,6 +140,7 @@ mod tests {
             resource_proxy_address: "proxy:9090".to_owned(),
             enable_self_cluster_registration: false,
             self_registration_client_cert_secret: Some("shared".to_owned()),
+            self_registration_secret_labels: Vec::new(),
         }
     }
 

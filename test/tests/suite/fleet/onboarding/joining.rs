@@ -331,6 +331,7 @@ async fn agent_registers_itself_with_cluster_secret() {
     let stage = Stage::start(&[
         "--enable-self-cluster-registration=true",
         "--self-registration-client-cert-secret=shared",
+        "--self-registration-secret-labels=env=test,example.com/team=shop",
         "--resource-proxy-address=proxy.example.com:9090",
     ])
     .await;
@@ -347,6 +348,7 @@ async fn agent_registers_itself_with_cluster_secret() {
     assert_eq!(kept.data.unwrap()["server"].0, b"https://mine");
     let made = stage.secrets().get("cluster-edge-1").await.unwrap();
     assert_eq!(made.labels()["argocd-agent.argoproj-labs.io/self-registered-cluster"], "true");
+    assert_eq!(made.labels()["example.com/team"], "shop");
     assert_eq!(made.annotations()["argocd.argoproj.io/skip-reconcile"], "true");
     let server = made.data.as_ref().unwrap()["server"].0.clone();
     assert_eq!(server, b"https://proxy.example.com:9090?agentName=edge-1");
