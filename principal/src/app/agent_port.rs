@@ -105,10 +105,13 @@ impl AgentPort {
         metrics: OnboardingMetrics,
         tasks: Tasks,
     ) -> (Onboarding, OnboardingServices) {
-        let registration = self
-            .registration
-            .take()
-            .map(|config| Arc::new(Registration { issuer: principal.issuer.clone(), config }));
+        let registration = self.registration.take().map(|config| {
+            Arc::new(Registration {
+                issuer: principal.issuer.clone(),
+                config,
+                clusters: registry.clusters().clone(),
+            })
+        });
         let admission = self.admission(Some(&registry));
         let enrolment = self.enrolment.take().map(|config| {
             let namespace = principal.namespace.clone();

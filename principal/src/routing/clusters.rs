@@ -309,6 +309,17 @@ impl Clusters {
         self.0.read().of_agent(agent).next().is_some()
     }
 
+    /// Returns the name of the agent's cluster Secret, if it has one, and none with the usual name.
+    pub(crate) fn unusual_secret_name(&self, agent: &AgentName) -> Option<String> {
+        let known = self.0.read();
+        let key = |secret| SecretKey { agent: Some(agent.clone()), secret };
+        if known.clusters.contains_key(&key(cluster_secret::name(agent))) {
+            return None;
+        }
+        let (first, _) = known.clusters.range(key(String::new())..).next()?;
+        (first.agent.as_ref() == Some(agent)).then(|| first.secret.clone())
+    }
+
     /// Returns true if the agent has a cluster Secret that was not created after this time.
     pub(crate) fn has_since(&self, agent: &AgentName, time: &Time) -> bool {
         self.0.read().of_agent(agent).any(|cluster| cluster.created.as_ref() <= Some(time))

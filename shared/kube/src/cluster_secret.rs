@@ -245,16 +245,19 @@ pub fn is_direct(secret: &Secret, agent: &AgentName) -> bool {
 }
 
 /// Returns the agent of a cluster Secret that users have declared without credentials, for the principal to add them. Such a
-/// Secret is named `cluster-AGENT`, has no `config`, and has either no URL or one that names the agent.
+/// Secret has no `config`, and a URL that names the agent. It needs no URL if it is named `cluster-AGENT`.
 ///
 /// Argo CD's API always writes a `config`, so its users cannot get the credentials for an agent's cluster in this way.
 pub fn awaits_credentials(secret: &Secret) -> Option<AgentName> {
     let agent = agent(secret)?;
     let has = |key: &str| secret.data.as_ref().is_some_and(|data| data.contains_key(key));
     let kind = secret.metadata.labels.as_ref()?.get(label::SECRET_TYPE)?;
-    let is_its_cluster = kind == "cluster" && secret.metadata.name == Some(name(&agent));
-    let leads_to_agent = !has("server") || agent_in_server(secret) == Some(agent.as_str());
-    (is_its_cluster && leads_to_agent && !has("config")).then_some(agent)
+    let leads_to_agent = if has("server") {
+        agent_in_server(secret) == Some(agent.as_str())
+    } else {
+        secret.metadata.name == Some(name(&agent))
+    };
+    (kind == "cluster" && leads_to_agent && !has("config")).then_some(agent)
 }
 
 /// Returns true if the principal created this cluster Secret when the agent connected, and so may update it. A label says
@@ -336,7 +339,8 @@ mod tests {
             ("cluster-edge-1", "cluster", vec![("server", "https://10.0.0.1")], false),
             ("cluster-edge-1", "cluster", vec![("server", "https://proxy:9090?agentName=edge-2")], false),
             ("cluster-edge-1", "machine", vec![], false),
-            ("cluster-of-a-team", "cluster", vec![own], false),
+            ("argocd-cluster-berlin", "cluster", vec![own], true),
+            ("argocd-cluster-berlin", "cluster", vec![], false),
         ] {
             let mut secret = Secret::default();
             secret.metadata.name = Some(name.to_owned());

@@ -28,7 +28,7 @@ spec:
   variables:
     - name: isOfCluster
       expression: >-
-        object.metadata.name.startsWith('cluster-') && object.type == 'Opaque' && has(object.metadata.labels) &&
+        object.type == 'Opaque' && has(object.metadata.labels) &&
         'argocd.argoproj.io/secret-type' in object.metadata.labels &&
         object.metadata.labels['argocd.argoproj.io/secret-type'] == 'cluster'
     # `argocd cluster set --label` removes the agent's label. The URL still has agentName=, whose base64 depends on its position.
@@ -57,7 +57,7 @@ spec:
     - expression: >-
         (request.operation == 'UPDATE' && object.metadata.name.startsWith('argocd-agent-join-tokens-')) ||
         variables.isCopied || variables.isRenewed ||
-        (variables.isOfCluster && (request.operation == 'CREATE' || variables.wasOfAgent))
+        (variables.isOfCluster && (request.operation == 'CREATE' ? object.metadata.name.startsWith('cluster-') : variables.wasOfAgent))
       message: a principal makes and changes cluster Secrets of agents and renews its own certificates, and writes no other Secrets
 ---
 apiVersion: admissionregistration.k8s.io/v1

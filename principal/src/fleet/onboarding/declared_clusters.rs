@@ -35,7 +35,8 @@ pub(super) enum CredentialSource {
 pub(super) struct DeclaredClusters {
     secrets: Api<Secret>,
     source: CredentialSource,
-    waiting: WorkQueue<AgentName, ()>,
+    /// The names of the Secrets that await credentials.
+    waiting: WorkQueue<String, ()>,
 }
 
 impl DeclaredClusters {
@@ -50,12 +51,12 @@ impl DeclaredClusters {
     /// Completes Secrets until `cancel`.
     pub(super) async fn run(self, cancel: CancellationToken) {
         let this = &self;
-        let work = |agent: AgentName, ()| async move {
-            match this.complete(&agent).await {
+        let work = |secret: String, ()| async move {
+            match this.complete(&secret).await {
                 Ok(()) => Progress::Done,
                 Err(ClusterSecretError::Write(error)) if is_conflict(&error) => Progress::Early,
                 Err(error) => {
-                    tracing::warn!(%agent, %error, "cannot add credentials to a cluster Secret; retrying");
+                    tracing::warn!(secret, %error, "cannot add credentials to a cluster Secret; retrying");
                     Progress::Failed
                 }
             }
@@ -64,36 +65,33 @@ impl DeclaredClusters {
         tokio::join!(watching, self.waiting.run(WORKERS, DELAY, cancel.clone(), work));
     }
 
-    /// Queues the agent of each Secret that awaits credentials. Never returns.
+    /// Queues each Secret that awaits credentials. Never returns.
     async fn watch(&self) {
         let labels = format!("{}=cluster", label::SECRET_TYPE);
         let read = |secret: Secret| cluster_secret::awaits_credentials(&secret);
         let mut secrets = Reflector::new(self.secrets.clone(), Select::Labels(&labels), read)
             .warning("cluster Secrets without credentials get none");
         loop {
-            for Change { new, .. } in secrets.changed().await.unwrap_or_default() {
-                if let Some(agent) = new {
-                    self.waiting.enqueue(agent, ());
+            for Change { name, new, .. } in secrets.changed().await.unwrap_or_default() {
+                if new.is_some() {
+                    self.waiting.enqueue(name, ());
                 }
             }
         }
     }
 
-    /// Reads the agent's cluster Secret again and, if it still awaits credentials, adds the entries that it lacks. Those that
+    /// Reads a cluster Secret again and, if it still awaits credentials, adds the entries that it lacks. Those that
     /// users have written stay, so that the tool which applies the Secret sees no drift.
-    async fn complete(&self, agent: &AgentName) -> Result<(), ClusterSecretError> {
-        let name = cluster_secret::name(agent);
-        let Some(mut secret) = self.secrets.get_opt(&name).await? else { return Ok(()) };
-        if cluster_secret::awaits_credentials(&secret).is_none() {
-            return Ok(());
-        }
+    async fn complete(&self, name: &str) -> Result<(), ClusterSecretError> {
+        let Some(mut secret) = self.secrets.get_opt(name).await? else { return Ok(()) };
+        let Some(agent) = cluster_secret::awaits_credentials(&secret) else { return Ok(()) };
 
-        let whole = self.whole_secret(agent).await?;
+        let whole = self.whole_secret(&agent).await?;
         let data = secret.data.get_or_insert_default();
         for (key, value) in whole.data.unwrap_or_default() {
             data.entry(key).or_insert(value);
         }
-        self.secrets.replace(&name, &PostParams::default(), &secret).await?;
+        self.secrets.replace(name, &PostParams::default(), &secret).await?;
         tracing::info!(%agent, secret = name, "credentials added to the cluster Secret");
         Ok(())
     }

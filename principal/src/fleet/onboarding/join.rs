@@ -109,17 +109,14 @@ impl Enrolment {
     /// warning for the user, which is empty if all is well.
     async fn register(&self, token: &ValidToken, ca: &Ca, authorities: &str) -> String {
         let agent = &token.agent;
-        let secret = cluster_secret::name(agent);
+        if let Some(secret) = self.registry.clusters().unusual_secret_name(agent) {
+            return self.keep_secret(token, &secret);
+        }
         match self.create_cluster_secret(token, ca, authorities).await {
             Ok(()) => String::new(),
             Err(ClusterSecretError::NoProxy) if token.labels.is_empty() => String::new(),
             Err(ClusterSecretError::Write(error)) if is_conflict(&error) => {
-                tracing::info!(%agent, secret, "existing cluster Secret kept");
-                let present = self.registry.clusters().labels(agent);
-                if token.labels.iter().all(|(key, value)| present.get(key) == Some(value)) {
-                    return String::new();
-                }
-                format!("Secret {secret} exists already, and does not get the token's labels; set them there")
+                self.keep_secret(token, &cluster_secret::name(agent))
             }
             Err(error) => {
                 let reason = error.to_string();
@@ -127,6 +124,16 @@ impl Enrolment {
                 format!("Argo CD does not know this cluster yet: {reason}; make its cluster Secret by hand")
             }
         }
+    }
+
+    /// Logs that the agent has a cluster Secret already. Returns a warning, which is empty if that has the token's labels.
+    fn keep_secret(&self, token: &ValidToken, secret: &str) -> String {
+        tracing::info!(agent = %token.agent, secret, "existing cluster Secret kept");
+        let present = self.registry.clusters().labels(&token.agent);
+        if token.labels.iter().all(|(key, value)| present.get(key) == Some(value)) {
+            return String::new();
+        }
+        format!("Secret {secret} exists already, and does not get the token's labels; set them there")
     }
 
     /// Creates the agent's cluster Secret, with credentials for the resource proxy and the token's labels. Fails with a

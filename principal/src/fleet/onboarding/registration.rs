@@ -1,6 +1,7 @@
 //! Self-registration: creates and renews the cluster Secrets of agents that log in. All these Secrets have the same client
 //! certificate for the resource proxy, and each has a bearer token of its own.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
@@ -19,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::fleet::admission::authenticator::Authenticator;
+use crate::routing::clusters::Clusters;
 
 /// How many times writing a cluster Secret is tried in all, if each attempt conflicts with another client's write.
 const ATTEMPTS: usize = 5;
@@ -35,6 +37,8 @@ pub struct RegistrationConfig {
     pub certificate: String,
     /// The name of the Secret from which the resource proxy's CA is read if the Secret `certificate` has no `ca.crt`.
     pub ca_secret: String,
+    /// The labels that each new cluster Secret gets.
+    pub labels: BTreeMap<String, String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -55,6 +59,7 @@ pub(crate) enum Error {
 pub(crate) struct Registration {
     pub(crate) issuer: Issuer,
     pub(crate) config: RegistrationConfig,
+    pub(crate) clusters: Clusters,
 }
 
 impl Registration {
@@ -63,7 +68,7 @@ impl Registration {
     /// `compare_and_swap::update`, because computing the change needs requests of its own, which can fail.
     pub(crate) async fn register(&self, agent: &AgentName) -> Result<(), Error> {
         let secrets = self.secrets();
-        let name = cluster_secret::name(agent);
+        let name = self.clusters.unusual_secret_name(agent).unwrap_or_else(|| cluster_secret::name(agent));
         for _ in 0..ATTEMPTS {
             let existing = secrets.get_opt(&name).await?;
             let written = match &existing {
@@ -184,8 +189,9 @@ impl Registration {
             }
         };
         let server = cluster_secret::server(&self.config.proxy, agent);
-        let mark = [(label::SELF_REGISTERED.to_owned(), "true".to_owned())];
-        Ok(Cluster::new(agent, server, &material).with_token(token).into_secret(agent, mark.into()))
+        let mut labels = self.config.labels.clone();
+        labels.insert(label::SELF_REGISTERED.to_owned(), "true".to_owned());
+        Ok(Cluster::new(agent, server, &material).with_token(token).into_secret(agent, labels))
     }
 
     /// Returns where the shared client certificate, its key and the resource proxy's CA are read from.

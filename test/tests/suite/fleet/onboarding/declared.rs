@@ -154,3 +154,14 @@ async fn self_registration_gives_labels_credentials_and_namespace() {
     Fleet::until("the namespace", async || namespaces.get("store-1").await.ok()).await;
     stage.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn secret_of_another_name_stays_the_only_one() {
+    let stage = Stage::start(&[]).await;
+    let server = json!({"server": "https://argocd-agent-resource-proxy:9090?agentName=edge-1"});
+    create_secret(&stage, "cluster-in-berlin", json!({label::SECRET_TYPE: "cluster"}), server).await;
+    until_complete(&stage, "in-berlin").await;
+    declare_token(&stage, "edge-1", json!({"agent": "edge-1"})).await;
+    join_as(&stage, "edge-1", "edge-1").await.unwrap();
+    assert_eq!(secrets(&stage).get_opt("cluster-edge-1").await.unwrap(), None);
+}
