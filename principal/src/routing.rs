@@ -2,6 +2,7 @@
 
 pub(crate) mod applications;
 pub(crate) mod cluster_references;
+pub(crate) mod cluster_view;
 pub(crate) mod clusters;
 pub(crate) mod global_projects;
 pub(crate) mod holds;

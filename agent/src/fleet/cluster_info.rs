@@ -64,7 +64,7 @@ pub(crate) struct ClusterReports {
     /// Adds a stall of Argo CD's application controller to the health. With `None`, the controller is not checked, and its
     /// version is not read.
     controller: Option<ControllerWatch>,
-    /// The Redis with Argo CD's statistics. They are not reported if this is `None`, or if the agent is autonomous.
+    /// The Redis with Argo CD's record of this cluster, which has its statistics and API versions.
     cache: Option<ClusterCacheConfig>,
     connected: watch::Receiver<bool>,
 }
@@ -132,10 +132,8 @@ impl Component for ClusterReports {
             }
         };
         let statistics = async {
-            if self.principal.mode() == Mode::Managed
-                && let Some(cache) = self.cache.clone()
-            {
-                report_changes(cache, &self.principal, self.connected.clone()).await;
+            if let Some(cache) = self.cache.clone() {
+                report_changes(cache, &self.principal, &self.facts, self.connected.clone()).await;
             }
         };
         let stalls_and_version = async {
@@ -162,10 +160,11 @@ impl Component for ClusterReports {
     }
 }
 
-/// Polls Redis for the statistics while the agent is connected. Sends them after each connect, and when they change.
+/// Polls Redis for the statistics and API versions while the agent is connected. Sends them after each connect, and when they change.
 async fn report_changes(
     config: ClusterCacheConfig,
     principal: &Principal,
+    facts: &ReportTopic<ClusterFacts>,
     mut connected: watch::Receiver<bool>,
 ) {
     let key = ClusterInfo::key(IN_CLUSTER_SERVER, Compression::Gzip);
@@ -174,10 +173,16 @@ async fn report_changes(
     let mut last_sent = None;
     loop {
         let delay = if *connected.borrow_and_update() {
-            match read_counts(&redis, &key).await {
-                Ok(counts) => {
+            match read_info(&redis, &key).await {
+                Ok(info) => {
                     backoff.reset();
+                    let counts = info.as_ref().map(ClusterInfo::counts);
+                    // A controller that has just started has found no APIs yet.
+                    if let Some(info) = info.filter(|info| !info.api_versions.is_empty()) {
+                        facts.update(|facts| facts.api_versions = info.api_versions);
+                    }
                     if let Some(counts) = counts
+                        && principal.mode() == Mode::Managed
                         && last_sent != Some(counts)
                     {
                         report(principal, counts);
@@ -211,11 +216,11 @@ fn report(principal: &Principal, counts: Counts) {
     }
 }
 
-/// Reads Argo CD's statistics from Redis. Returns `None` if the entry is missing or cannot be decoded.
-async fn read_counts(redis: &Redis, key: &str) -> Result<Option<Counts>, redis::Error> {
+/// Reads Argo CD's record of this cluster from Redis. Returns `None` if the entry is missing or cannot be decoded.
+async fn read_info(redis: &Redis, key: &str) -> Result<Option<ClusterInfo>, redis::Error> {
     let Some(entry) = redis.get(key).await? else { return Ok(None) };
     match ClusterInfo::decode(&entry, Compression::Gzip) {
-        Ok(info) => Ok(Some(info.counts())),
+        Ok(info) => Ok(Some(info)),
         Err(error) => {
             tracing::debug!(key, %error, "cannot read argocd's cluster statistics");
             Ok(None)

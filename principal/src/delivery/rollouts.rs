@@ -49,6 +49,7 @@ use crate::component::{Component, Components, ResourceChange, Stage, WaitingFor}
 use crate::feed::Feed;
 use crate::fleet::sessions::Agents;
 use crate::routing::applications::AgentApplications;
+use crate::routing::cluster_view::ClusterView;
 use crate::routing::holds::{Hold, Holds as _};
 use crate::routing::pauses::PauseStatus;
 use crate::routing::renderer::Renderer;
@@ -66,6 +67,8 @@ pub(crate) struct Rollouts {
     feed: Option<Arc<dyn Feed>>,
     /// The comparisons of manifests, or `None` if the principal uses no repo-server.
     comparer: Option<Comparer>,
+    /// Knows the API versions with which manifests are compared. It is `None` without Redis.
+    cluster_view: Option<Arc<ClusterView>>,
     metrics: RolloutMetrics,
     crds: Sender<Crds>,
     /// Whether the `ProgressiveRollout`s have been read.
@@ -163,6 +166,7 @@ impl Rollouts {
             pauses,
             feed,
             comparer: None,
+            cluster_view: None,
             metrics,
             crds: Sender::default(),
             rollouts_status: ReadStatus::default(),
@@ -172,8 +176,12 @@ impl Rollouts {
     }
 
     /// Lets the rollouts compare manifests, if a renderer is given.
-    pub(crate) fn with_renderer(self, renderer: Option<Arc<dyn Renderer>>) -> Self {
-        Self { comparer: renderer.map(Comparer::new), ..self }
+    pub(crate) fn with_renderer(
+        self,
+        renderer: Option<Arc<dyn Renderer>>,
+        cluster_view: Option<Arc<ClusterView>>,
+    ) -> Self {
+        Self { comparer: renderer.map(Comparer::new), cluster_view, ..self }
     }
 
     fn is_read(&self) -> bool {

@@ -6,13 +6,12 @@
 
 pub(crate) mod facts;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use jiff::Timestamp;
-use parking_lot::Mutex;
 use serde::Deserialize as _;
 use serde_json::Value;
 use tiphys_core::process::clock;
@@ -22,12 +21,12 @@ use tiphys_model::{AgentName, Event, EventKind, Payload, Target};
 use tiphys_rules::pause::shortened;
 use tiphys_sync::redis::{self, Redis};
 use tiphys_sync::session::topic::{Outcome, Topic};
-use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use crate::component::Component;
 use crate::fleet::sessions::{Agents, SessionHandle, SessionHealth};
+use crate::routing::cluster_view::ClusterView;
 use crate::routing::clusters::Clusters;
 
 /// How long Redis keeps an entry that is not written again. Argo CD uses the same time.
@@ -44,29 +43,6 @@ pub struct ClusterViewConfig {
     pub redis: redis::Config,
     /// The compression of the entries, which must be the one that Argo CD uses.
     pub compression: Compression,
-}
-
-/// The pending updates of Argo CD's cluster view in Redis: the agents whose entries have to be written, and the numbers of
-/// Applications, APIs and resources that each has last reported.
-#[derive(Debug, Default)]
-pub(crate) struct ClusterView {
-    marked: Mutex<BTreeSet<AgentName>>,
-    counts: Mutex<BTreeMap<AgentName, Counts>>,
-    changed: Notify,
-}
-
-impl ClusterView {
-    pub(crate) fn set_counts(&self, agent: &AgentName, counts: Counts) {
-        if self.counts.lock().insert(agent.clone(), counts) != Some(counts) {
-            self.mark(agent);
-        }
-    }
-
-    /// Has the agent's entry in Redis written again soon.
-    fn mark(&self, agent: &AgentName) {
-        self.marked.lock().insert(agent.clone());
-        self.changed.notify_one();
-    }
 }
 
 /// Receives the resource counts and the health of one agent's cluster.
@@ -226,7 +202,7 @@ impl ClusterViewWriter {
             let is_refresh = tokio::select! {
                 biased;
                 _ = refresh.tick() => true,
-                () = self.view.changed.notified() => false,
+                () = self.view.changed() => false,
             };
             redis::until_accepted(|| self.write_marked(is_refresh)).await;
             tokio::time::sleep(WRITE_DELAY).await;
@@ -237,11 +213,13 @@ impl ClusterViewWriter {
     /// is marked first. After an error, the agents that are not written yet stay marked.
     async fn write_marked(&self, is_refresh: bool) -> Result<(), redis::Error> {
         if is_refresh {
-            self.view.marked.lock().extend(self.clusters.agents());
+            for agent in self.clusters.agents() {
+                self.view.mark(&agent);
+            }
         }
         loop {
             // The mark is removed before the write, so a change during the write marks the agent again.
-            let Some(agent) = self.view.marked.lock().pop_first() else { return Ok(()) };
+            let Some(agent) = self.view.take_marked() else { return Ok(()) };
             if let Err(error) = self.write(&agent).await {
                 self.view.mark(&agent);
                 return Err(error);
@@ -261,6 +239,11 @@ impl ClusterViewWriter {
         let stored = self.redis.get(&key).await?;
         let stored = stored.and_then(|entry| ClusterInfo::decode(&entry, self.compression).ok());
         let known = self.agents.get(agent);
+        // Redis is how the API versions reach the other replicas, and outlast a restart.
+        let is_here = known.as_ref().is_some_and(|agent| agent.connected_since().is_some());
+        if !is_here && let Some(stored) = &stored {
+            self.view.set_api_versions(agent, &stored.api_versions);
+        }
         if known.as_ref().is_some_and(|agent| agent.remote_session().is_some()) {
             // The principal that has the agent writes the entry.
             return Ok(());
@@ -273,9 +256,12 @@ impl ClusterViewWriter {
             Some(agent) => agent.connected_since().map_or(Connection::Ended, Connection::OpenSince),
             None => Connection::NeverSeen,
         };
-        let counts = self.view.counts.lock().get(agent).copied();
+        let counts = self.view.counts(agent);
         let Some(mut info) = merge(agent, stored, connection, counts, clock::now()) else { return Ok(()) };
 
+        if let Some(versions) = self.view.api_versions(agent) {
+            info.api_versions = BTreeSet::clone(&versions);
+        }
         if let Some(version) = kubernetes_version {
             info.rest.insert("serverVersion".to_owned(), version.into());
         }
@@ -398,16 +384,6 @@ mod tests {
         assert_eq!(report(EventKind::ClusterCacheInfoUpdate, counts), Outcome::Done);
         let outcome = report(EventKind::from("cluster-load"), serde_json::json!({"load": 1}));
         assert!(matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
-        assert_eq!(view.counts.lock()[&agent()].applications_count, 3);
-    }
-
-    #[test]
-    fn unchanged_counts_are_not_written() {
-        let view = ClusterView::default();
-        let counts = Counts { applications_count: 1, ..Counts::default() };
-        view.set_counts(&agent(), counts);
-        assert!(view.marked.lock().remove(&agent()));
-        view.set_counts(&agent(), counts);
-        assert!(view.marked.lock().is_empty());
+        assert_eq!(view.counts(&agent()).unwrap().applications_count, 3);
     }
 }

@@ -1,5 +1,6 @@
 //! The interface through which gated rollouts have the control plane's repo-server compare manifests.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tiphys_model::{AgentName, Object};
@@ -21,8 +22,8 @@ pub(crate) struct Job {
     pub(crate) identity: String,
     pub(crate) old: Spec,
     pub(crate) new: Spec,
-    /// The APIs of the resources that the Application has on its cluster. Charts render some resources only if theirs exists.
-    pub(crate) api_versions: Vec<String>,
+    /// The APIs of the Application's cluster. Charts render some resources only if theirs exists.
+    pub(crate) api_versions: Arc<BTreeSet<String>>,
     /// True if the cluster's Argo CD renders one of the sources with a plugin.
     pub(crate) has_plugin: bool,
 }

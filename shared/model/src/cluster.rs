@@ -1,5 +1,6 @@
 //! Argo CD's cached information about a cluster, in Argo CD's JSON form. Argo CD shows it on the page of the cluster.
 
+use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 
 use flate2::Compression as Level;
@@ -40,6 +41,9 @@ pub struct ClusterInfo {
     pub connection_state: ConnectionState,
     pub cache_info: CacheInfo,
     pub applications_count: i64,
+    /// The APIs for which charts can ask Helm, as `GROUP/VERSION` and `GROUP/VERSION/KIND`.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub api_versions: BTreeSet<String>,
     /// All other fields, such as those of other Argo CD versions. They are written back unchanged.
     #[serde(flatten)]
     pub rest: Map<String, Value>,

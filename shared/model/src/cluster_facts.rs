@@ -1,7 +1,7 @@
 //! An agent's statements about its cluster, which the control plane shows: the versions of Kubernetes and Argo CD,
 //! and *facts*. These are free key/value pairs, such as a region, that users write into a ConfigMap on the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +17,8 @@ pub const PREFIX: &str = "facts.tiphys.io/";
 pub const LIMITS: &str = "at most 64 keys, each like the name of a label, with values of at most 1024 bytes";
 const MAX_FACTS: usize = 64;
 const MAX_VALUE_BYTES: usize = 1024;
+/// The most bytes of all API versions together, which is enough for about 10,000 kinds.
+const MAX_API_BYTES: usize = 512 << 10;
 
 /// An agent's report of its cluster's versions, and of the key/value pairs with which users describe the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +30,9 @@ pub struct ClusterFacts {
     /// agent has not seen that controller run. The control plane then keeps the version that it has.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub argocd_version: Option<String>,
+    /// The APIs that the cluster's Argo CD has found, as `GROUP/VERSION` and `GROUP/VERSION/KIND`. It is empty if they are unknown.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub api_versions: BTreeSet<String>,
     /// The entries of the ConfigMap [`CONFIG_MAP`], or `None` if that does not exist. The control plane then keeps the
     /// facts that it has, because templates depend on them.
     pub facts: Option<BTreeMap<String, String>>,
@@ -39,6 +44,7 @@ impl ClusterFacts {
     pub fn drop_invalid(&mut self) -> Vec<String> {
         self.kubernetes_version = self.kubernetes_version.as_deref().and_then(plain_version);
         self.argocd_version = self.argocd_version.as_deref().map(sanitized);
+        self.drop_invalid_api_versions();
         let Some(facts) = &mut self.facts else { return Vec::new() };
         let mut kept = 0;
         let mut dropped = Vec::new();
@@ -52,6 +58,18 @@ impl ClusterFacts {
             is_kept
         });
         dropped
+    }
+
+    /// Removes the texts that are no API versions, because they become arguments of Helm. A list that is too long counts as unknown.
+    fn drop_invalid_api_versions(&mut self) {
+        self.api_versions.retain(|version| {
+            version.starts_with(|first: char| first.is_ascii_alphanumeric())
+                && version.chars().all(|letter| letter.is_ascii_alphanumeric() || "./-".contains(letter))
+        });
+        // In JSON, each has two quotes and a comma.
+        if self.api_versions.iter().map(|version| version.len() + 3).sum::<usize>() > MAX_API_BYTES {
+            self.api_versions.clear();
+        }
     }
 }
 

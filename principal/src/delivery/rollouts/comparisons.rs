@@ -43,7 +43,7 @@ pub(super) type Fingerprint = [u8; 32];
 pub(super) fn fingerprint(job: &Job) -> Fingerprint {
     let paths = job.original.annotation(annotation::GENERATE_PATHS);
     let project = project_of(&job.original);
-    let inputs = json!([job.identity, project, paths, job.old, job.new, job.api_versions, job.has_plugin]);
+    let inputs = json!([job.identity, project, paths, job.old, job.new, *job.api_versions, job.has_plugin]);
     Sha256::digest(inputs.to_string()).into()
 }
 
@@ -204,7 +204,8 @@ impl Rollouts {
     pub(super) fn job(&self, agent: &AgentName, original: Arc<Object>, old: &Spec, new: &Spec) -> Job {
         let keeps_namespace = self.applications.mapping.by_destination;
         let identity = if keeps_namespace { key_of(&original) } else { original.name().to_owned() };
-        let api_versions = api_versions(&original);
+        let reported = self.cluster_view.as_ref().and_then(|view| view.api_versions(agent));
+        let api_versions = reported.unwrap_or_else(|| Arc::new(apis_in_use(&original)));
         let has_plugin = Application::of(&original).status().has_plugin();
         Job {
             agent: agent.clone(),
@@ -218,8 +219,9 @@ impl Rollouts {
     }
 }
 
-/// Returns the APIs of the resources in an Application's status, in both forms for which a chart can ask Helm.
-fn api_versions(application: &Object) -> Vec<String> {
+/// Returns the APIs of the resources in an Application's status, in both forms for which a chart can ask Helm. They
+/// stand in for those of a cluster that reports none, because its agent is older or has no Redis.
+fn apis_in_use(application: &Object) -> BTreeSet<String> {
     let status = Application::of(application).status();
     let mut versions = BTreeSet::new();
     for resource in status.resources().filter(|resource| !resource.group().is_empty()) {
@@ -227,7 +229,7 @@ fn api_versions(application: &Object) -> Vec<String> {
         versions.insert(format!("{version}/{}", resource.kind()));
         versions.insert(version);
     }
-    versions.into_iter().collect()
+    versions
 }
 
 #[cfg(test)]
@@ -265,7 +267,7 @@ mod tests {
             identity: name.to_owned(),
             old: spec("1.0.0"),
             new: spec("1.0.1"),
-            api_versions: Vec::new(),
+            api_versions: Arc::default(),
             has_plugin: false,
         })
     }
@@ -317,6 +319,9 @@ mod tests {
         let resources =
             json!([{"version": "v1", "kind": "Service"}, {"group": "a.io", "version": "v2", "kind": "B"}]);
         let application = json!({"metadata": {"name": "shop"}, "status": {"resources": resources}});
-        assert_eq!(api_versions(&serde_json::from_value(application).unwrap()), ["a.io/v2", "a.io/v2/B"]);
+        assert_eq!(
+            Vec::from_iter(apis_in_use(&serde_json::from_value(application).unwrap())),
+            ["a.io/v2", "a.io/v2/B"]
+        );
     }
 }

@@ -25,10 +25,10 @@ use tiphys_model::{AgentName, Event, Payload, Target};
 use tiphys_sync::session::topic::{Outcome, Topic};
 use tokio_util::sync::CancellationToken;
 
-use super::ClusterView;
 use crate::component::Component;
 use crate::fleet::registry::AgentRegistry;
 use crate::fleet::sessions::{Agent, Agents, SessionHandle};
+use crate::routing::cluster_view::ClusterView;
 
 /// The label with which users ask for [`KUBERNETES_VERSION`] on a cluster Secret, by the value `true`. Without agents,
 /// Argo CD's application controller would set that label.
@@ -55,9 +55,11 @@ impl Topic for FactsTopic {
         let accept = |mut facts: ClusterFacts| {
             facts.drop_invalid();
             self.secrets.registry.store_cluster_versions(&self.agent.name, &facts);
+            let api_versions = std::mem::take(&mut facts.api_versions);
             self.agent.set_facts(facts);
             self.secrets.check(&self.agent.name);
             if let Some(view) = &self.secrets.view {
+                view.set_api_versions(&self.agent.name, &api_versions);
                 view.mark(&self.agent.name);
             }
         };

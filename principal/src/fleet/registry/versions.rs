@@ -90,7 +90,7 @@ mod tests {
             let facts = ClusterFacts {
                 argocd_version: argocd.map(str::to_owned),
                 kubernetes_version: kubernetes.map(str::to_owned),
-                facts: None,
+                ..ClusterFacts::default()
             };
             assert_eq!(after_report(versions(KNOWN), &facts), versions(expected), "{facts:?}");
         }

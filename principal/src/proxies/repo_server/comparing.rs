@@ -63,7 +63,8 @@ impl RepoServer {
 
     /// Renders the job's Application with this spec, if its AppProject permits that.
     async fn render_spec(&self, job: &Job, spec: &Spec, query: Query) -> Result<Answer, Error> {
-        let cluster = Cluster { api_versions: job.api_versions.clone(), ..Cluster::default() };
+        let cluster =
+            Cluster { api_versions: job.api_versions.iter().cloned().collect(), ..Cluster::default() };
         let query = Query { cluster: Some(cluster), ..query };
         let mut application = job.original.as_ref().clone();
         application.set_field("spec", Some(spec.complete(Application::of(&job.original).spec().json())));

@@ -29,6 +29,7 @@ fn counted(applications: i64) -> Vec<u8> {
     let info = json!({
         "connectionState": {"status": "Successful", "message": "", "attemptedAt": "2026-11-21T15:00:00Z"},
         "serverVersion": "1.33",
+        "apiVersions": ["--flag", format!("example.com/v{applications}"), "v1"],
         "cacheInfo": {"resourcesCount": 431, "apisCount": 62, "lastCacheSyncTime": "2026-11-21T15:00:00Z"},
         "applicationsCount": applications,
     });
@@ -97,6 +98,8 @@ async fn argocd_sees_connected_agents_and_cluster_counts() {
 
     cluster.keep(HERE, counted(4));
     until_shown(&control, "edge", "new figures", |info| info["applicationsCount"] == 4).await;
+    until_shown(&control, "edge", "new APIs", |info| info["apiVersions"] == json!(["example.com/v4", "v1"]))
+        .await;
 
     fleet.kill_agent("edge");
     let info = until_shown(&control, "edge", "the end", |info| status(info) == "Failed").await;
