@@ -8,6 +8,7 @@ mod argocd;
 mod counters;
 mod fleet;
 mod resources;
+mod sync_counts;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,10 +20,12 @@ use tiphys_core::process::metrics::build_info::register_build_info;
 use tiphys_core::process::metrics::{Error, LAG_BUCKETS, Register, remove_series};
 use tiphys_model::{AgentName, Kind, Target};
 
-pub(crate) use self::argocd::register_argocd;
+pub use self::argocd::ExportedLabels;
+pub(crate) use self::argocd::{ArgoCdSource, register_argocd};
 pub(crate) use self::counters::Counters;
 pub(crate) use self::fleet::register_roster;
 pub(crate) use self::resources::Verb;
+pub(crate) use self::sync_counts::{LastSync, SyncCounts};
 
 /// Buckets for the time until a cluster's API begins to answer, in seconds.
 const RESPONSE_TIME_BUCKETS: &[f64] =

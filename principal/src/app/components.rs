@@ -29,7 +29,7 @@ use crate::fleet::onboarding::Onboarding;
 use crate::fleet::registry::AgentRegistry;
 use crate::fleet::sessions::Agents;
 use crate::ha::replicas;
-use crate::metrics::Metrics;
+use crate::metrics::{ArgoCdSource, Metrics};
 use crate::proxies::redis::remote::RedisTopic;
 use crate::proxies::repo_server::{Originals, RepoServer};
 use crate::proxies::resource::argocd_agent::ApiAnswers;
@@ -52,6 +52,7 @@ pub(crate) struct Assembly {
     pub(crate) pauses: Arc<PauseController>,
     pub(crate) rollouts: Arc<Rollouts>,
     pub(crate) topology: Arc<Topology>,
+    pub(crate) argocd_metrics: ArgoCdSource,
 }
 
 /// Creates the inventory, and returns it with the informers that fill its stores once they are run.
@@ -116,7 +117,9 @@ pub(super) fn assemble(
         feed.clone(),
         feature_metrics.rollouts,
     );
-    let rollouts = Arc::new(rollouts.with_renderer(renderer));
+    let (cluster_secrets, cluster_reports) = cluster_info(config, &inventory, &registry);
+    let cluster_view = cluster_reports.view();
+    let rollouts = Arc::new(rollouts.with_renderer(renderer, cluster_view.clone()));
     let redis = config.cluster_view.as_ref().map(|view| view.redis.clone());
     let topology =
         Arc::new(Topology::new(registry.clone(), redis, feed, config.has_topology(), tasks.clone()));
@@ -125,7 +128,8 @@ pub(super) fn assemble(
     list.push(registry.clone());
     list.push(pauses.clone());
     list.push(rollouts.clone());
-    list.extend(cluster_info(config, &inventory, &registry));
+    list.push(Arc::new(cluster_secrets));
+    list.push(Arc::new(cluster_reports));
     list.push(topology.clone());
     list.push(Arc::new(TimelineCache::default()));
     list.push(repo_server);
@@ -155,7 +159,14 @@ pub(super) fn assemble(
         ));
     }
     let components = Components::new(list);
+    let argocd_metrics = ArgoCdSource {
+        applications: inventory.applications(),
+        agents: registry.clone(),
+        syncs: sync.sync_counts,
+        cluster_view,
+    };
     Assembly {
+        argocd_metrics,
         components,
         inventory,
         registry,
@@ -221,7 +232,7 @@ fn cluster_info(
     config: &ControlPlaneConfig,
     inventory: &Inventory,
     registry: &Arc<AgentRegistry>,
-) -> [Arc<dyn Component>; 2] {
+) -> (ClusterSecrets, ClusterReports) {
     let agents = registry.agents();
     let clusters = &inventory.mapping().clusters;
     let writer = config
@@ -231,7 +242,7 @@ fn cluster_info(
     let reports = ClusterReports { agents: agents.clone(), writer };
     let api = Api::namespaced(config.client.clone(), &config.namespace);
     let secrets = ClusterSecrets::new(api, registry.clone(), reports.view());
-    [Arc::new(secrets), Arc::new(reports)]
+    (secrets, reports)
 }
 
 /// Creates the component that renders manifests for clusters without Git access. It exists even if no agent gets any.

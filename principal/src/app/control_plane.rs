@@ -148,8 +148,16 @@ impl ControlPlane {
             source: Box::new(source),
         })?;
 
-        let Assembly { components, inventory, registry, mismatch_check, pauses, rollouts, topology } =
-            assemble(&config, principal_uid, &agents, &metrics, feature_metrics, &tasks);
+        let Assembly {
+            components,
+            inventory,
+            registry,
+            mismatch_check,
+            pauses,
+            rollouts,
+            topology,
+            argocd_metrics,
+        } = assemble(&config, principal_uid, &agents, &metrics, feature_metrics, &tasks);
         let listed = Arc::clone(&pauses);
         metrics::register_roster(&config.registry, move || listed.roster())?;
         register_rollouts(&config.registry, move || rollouts.reports())?;
@@ -169,11 +177,8 @@ impl ControlPlane {
         if config.repo_server.is_some() {
             register_unrendered_parents(&config.registry, Some(inventory.applications()))?;
         }
-        if config.sync.argocd_metrics {
-            metrics::register_argocd(
-                &config.registry,
-                Some((inventory.applications(), Arc::clone(&registry))),
-            )?;
+        if let Some(labels) = &config.sync.argocd_metrics {
+            metrics::register_argocd(&config.registry, labels, Some(argocd_metrics))?;
         }
         Ok(Some(Arc::new(Self {
             client: config.client,

@@ -4,32 +4,55 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use prometheus::{GaugeVec, Opts};
-use tiphys_core::process::metrics::{Error, Register, ScrapedGauges};
+use parking_lot::Mutex;
+use prometheus::core::{Collector, Desc};
+use prometheus::proto::MetricFamily;
+use prometheus::{GaugeVec, IntCounterVec, Opts};
+use tiphys_core::process::metrics::{Error, Register};
 use tiphys_core::process::options::without_credentials;
 use tiphys_model::argocd::{
-    Application, ApplicationSpec, Condition, HealthStatus, Operation, Source, SourceHydrator, SyncStatus,
-    normalize_git_url,
+    Application, ApplicationSpec, Condition, HealthStatus, Operation, OperationPhase, Source, SourceHydrator,
+    SyncStatus, normalize_git_url,
 };
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Object};
 
+use super::sync_counts::SyncCounts;
 use crate::fleet::registry::AgentRegistry;
 use crate::routing::applications::AgentApplications;
+use crate::routing::cluster_view::ClusterView;
 
 /// The number of an Application's conditions that are counted. It is limited, because an agent chooses the conditions.
 const MAX_CONDITIONS: usize = 32;
 /// A condition whose type has more bytes than this is not counted, because the type becomes a label's value.
 const MAX_CONDITION_TYPE: usize = 64;
 
-/// Registers the gauges about Applications and clusters that Argo CD's application controller would export. At each
+/// The keys of the Kubernetes labels that `argocd_app_labels` and `argocd_cluster_labels` have.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ExportedLabels {
+    pub applications: Vec<String>,
+    pub clusters: Vec<String>,
+}
+
+/// The state from which the metrics are computed.
+pub(crate) struct ArgoCdSource {
+    pub(crate) applications: Arc<AgentApplications>,
+    pub(crate) agents: Arc<AgentRegistry>,
+    pub(crate) syncs: Arc<SyncCounts>,
+    pub(crate) cluster_view: Option<Arc<ClusterView>>,
+}
+
+/// Registers the metrics about Applications and clusters that Argo CD's application controller would export. At each
 /// scrape, they are filled from `source`. Without a source they stay empty, which serves to describe them on the
 /// reference page.
 pub(crate) fn register_argocd(
     registry: &impl Register,
-    source: Option<(Arc<AgentApplications>, Arc<AgentRegistry>)>,
+    labels: &ExportedLabels,
+    source: Option<ArgoCdSource>,
 ) -> Result<(), Error> {
     let gauge = |name: &str, help: &str, labels: &[&str]| GaugeVec::new(Opts::new(name, help), labels);
+    let counter = |name: &str, help: &str, labels: &[&str]| IntCounterVec::new(Opts::new(name, help), labels);
+    let of_application = |more: &[&'static str]| [&["namespace", "name", "project"][..], more].concat();
     let info = [
         "autosync_enabled",
         "repo",
@@ -39,70 +62,213 @@ pub(crate) fn register_argocd(
         "health_status",
         "operation",
     ];
-    let gauges = [
-        gauge(
+    let connection_help = "1 while the agent is connected, can use its API server, and its application controller is not \
+                           stalled, else 0";
+    registry.add_collector(Box::new(ArgoCdMetrics {
+        info: gauge(
             "argocd_app_info",
             "Always 1, for each Application on an agent's cluster",
-            &[&["namespace", "name", "project"][..], &info].concat(),
+            &of_application(&info),
         )?,
-        gauge(
+        conditions: gauge(
             "argocd_app_condition",
             "Number of an Application's conditions of this type",
-            &["namespace", "name", "project", "condition"],
+            &of_application(&["condition"]),
         )?,
-        gauge(
+        application_labels: LabelGauge::new(
+            Opts::new("argocd_app_labels", "Always 1, with label_KEY for --metrics-application-labels"),
+            &of_application(&[]),
+            &labels.applications,
+        )?,
+        syncs: counter(
+            "argocd_app_sync_total",
+            "Number of syncs that have ended",
+            &of_application(&["dest_server", "phase", "dry_run"]),
+        )?,
+        sync_seconds: counter(
+            "argocd_app_sync_duration_seconds_total",
+            "Seconds that those syncs have taken",
+            &of_application(&["dest_server"]),
+        )?,
+        cluster: gauge(
             "argocd_cluster_info",
             "Always 1, for each agent's cluster",
             &["server", "k8s_version", "name"],
         )?,
-        gauge(
-            "argocd_cluster_connection_status",
-            "1 while the agent is connected, can use its API server, and its application controller is not stalled, else 0",
-            &["server", "k8s_version"],
+        connection: gauge("argocd_cluster_connection_status", connection_help, &["server", "k8s_version"])?,
+        cluster_labels: LabelGauge::new(
+            Opts::new("argocd_cluster_labels", "Always 1, with label_KEY for --metrics-cluster-labels"),
+            &["server", "name"],
+            &labels.clusters,
         )?,
-    ];
-    ScrapedGauges::register(registry, gauges, move |gauges| {
-        let [info, conditions, cluster, connection] = gauges else { return };
-        let Some((applications, agent_registry)) = &source else { return };
-        let servers = set_clusters(cluster, connection, applications, agent_registry);
-        for (agent, application) in applications.all() {
-            if let Some(server) = servers.get(&agent) {
-                set_application(info, conditions, &application, server);
-            }
-        }
-    })
+        kinds: gauge(
+            "argocd_cluster_api_resources",
+            "Number of kinds that a managed cluster's Argo CD watches",
+            &["server"],
+        )?,
+        objects: gauge(
+            "argocd_cluster_api_resource_objects",
+            "Number of objects that a managed cluster's Argo CD caches",
+            &["server"],
+        )?,
+        source,
+        scrape_lock: Mutex::default(),
+    }))
 }
 
-/// Sets the gauges of the clusters that this principal reports, and returns the server URL of each by its agent. The
-/// URL is empty for an agent without a cluster Secret.
-///
-/// Dashboards add up the series of all principals, so only one reports each cluster: the one with the agent's session,
-/// or the one with the lowest address if the agent is disconnected.
-fn set_clusters(
-    cluster: &GaugeVec,
-    connection: &GaugeVec,
-    applications: &AgentApplications,
-    registry: &AgentRegistry,
-) -> BTreeMap<AgentName, String> {
-    let reports_disconnected = registry.agents().has_lowest_address();
-    let mut servers = BTreeMap::new();
-    for (name, agent) in registry.listed() {
-        let connected = agent.as_ref().filter(|agent| agent.connected_since().is_some());
-        let is_elsewhere = agent.as_ref().is_some_and(|agent| agent.remote_session().is_some());
-        if connected.is_none() && (is_elsewhere || !reports_disconnected) {
-            continue;
-        }
-        let names = applications.mapping.clusters.names(&name);
-        if let Some(server) = &names.server {
-            let version = registry.entry(&name).versions.kubernetes;
-            let works =
-                connected.is_some_and(|agent| agent.cluster_problem().is_none() && agent.stall().is_none());
-            cluster.with_label_values(&[server, &version, names.name()]).set(1.0);
-            connection.with_label_values(&[server, &version]).set(f64::from(u8::from(works)));
-        }
-        servers.insert(name, names.server.unwrap_or_default());
+/// A gauge that carries Kubernetes labels of an object, so that queries can join them to other metrics.
+struct LabelGauge {
+    gauge: GaugeVec,
+    /// The keys of the Kubernetes labels, by their names in Prometheus.
+    keys: BTreeMap<String, String>,
+}
+
+impl LabelGauge {
+    fn new(options: Opts, identity: &[&str], keys: &[String]) -> prometheus::Result<Self> {
+        let name =
+            |key: &str| format!("label_{}", key.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_"));
+        let keys = keys.iter().map(|key| key.trim()).filter(|key| !key.is_empty());
+        let keys: BTreeMap<String, String> = keys.map(|key| (name(key), key.to_owned())).collect();
+        let names: Vec<&str> = identity.iter().copied().chain(keys.keys().map(String::as_str)).collect();
+        Ok(Self { gauge: GaugeVec::new(options, &names)?, keys })
     }
-    servers
+
+    fn set(&self, identity: &[&str], labels: Option<&BTreeMap<String, String>>) {
+        if self.keys.is_empty() {
+            return;
+        }
+        let mut values = identity.to_vec();
+        for key in self.keys.values() {
+            values.push(labels.and_then(|labels| labels.get(key)).map_or("", String::as_str));
+        }
+        self.gauge.with_label_values(&values).set(1.0);
+    }
+}
+
+/// The metrics, which have series only during a scrape.
+struct ArgoCdMetrics {
+    info: GaugeVec,
+    conditions: GaugeVec,
+    application_labels: LabelGauge,
+    syncs: IntCounterVec,
+    sync_seconds: IntCounterVec,
+    cluster: GaugeVec,
+    connection: GaugeVec,
+    cluster_labels: LabelGauge,
+    kinds: GaugeVec,
+    objects: GaugeVec,
+    source: Option<ArgoCdSource>,
+    scrape_lock: Mutex<()>,
+}
+
+impl Collector for ArgoCdMetrics {
+    fn desc(&self) -> Vec<&Desc> {
+        let gauges = self.gauges().into_iter().flat_map(Collector::desc);
+        gauges.chain(self.counters().into_iter().flat_map(Collector::desc)).collect()
+    }
+
+    fn collect(&self) -> Vec<MetricFamily> {
+        let _scraping = self.scrape_lock.lock();
+        if let Some(source) = &self.source {
+            let reported = self.set_clusters(source);
+            self.set_applications(source, &reported);
+        }
+        let mut families = Vec::new();
+        for gauge in self.gauges() {
+            families.extend(gauge.collect());
+            gauge.reset();
+        }
+        for counter in self.counters() {
+            families.extend(counter.collect());
+            counter.reset();
+        }
+        families
+    }
+}
+
+impl ArgoCdMetrics {
+    fn gauges(&self) -> [&GaugeVec; 8] {
+        [
+            &self.info,
+            &self.conditions,
+            &self.application_labels.gauge,
+            &self.cluster,
+            &self.connection,
+            &self.cluster_labels.gauge,
+            &self.kinds,
+            &self.objects,
+        ]
+    }
+
+    fn counters(&self) -> [&IntCounterVec; 2] {
+        [&self.syncs, &self.sync_seconds]
+    }
+
+    /// Sets the gauges of the clusters that this principal reports, and returns the server URL of each by its agent. The
+    /// URL is empty for an agent without a cluster Secret.
+    ///
+    /// Dashboards add up the series of all principals, so only one reports each cluster: the one with the agent's session,
+    /// or the one with the lowest address if the agent is disconnected.
+    fn set_clusters(&self, source: &ArgoCdSource) -> BTreeMap<AgentName, String> {
+        let registry = &source.agents;
+        let reports_disconnected = registry.agents().has_lowest_address();
+        let mut servers = BTreeMap::new();
+        for (name, agent) in registry.listed() {
+            let connected = agent.as_ref().filter(|agent| agent.connected_since().is_some());
+            let is_elsewhere = agent.as_ref().is_some_and(|agent| agent.remote_session().is_some());
+            if connected.is_none() && (is_elsewhere || !reports_disconnected) {
+                continue;
+            }
+            let names = registry.clusters().names(&name);
+            if let Some(server) = &names.server {
+                let version = registry.entry(&name).versions.kubernetes;
+                let works = connected
+                    .is_some_and(|agent| agent.cluster_problem().is_none() && agent.stall().is_none());
+                self.cluster.with_label_values(&[server, &version, names.name()]).set(1.0);
+                self.connection.with_label_values(&[server, &version]).set(f64::from(u8::from(works)));
+                self.cluster_labels.set(&[server, names.name()], Some(&registry.clusters().labels(&name)));
+                if let Some(counts) = source.cluster_view.as_ref().and_then(|view| view.counts(&name)) {
+                    self.kinds.with_label_values(&[server]).set(counts.apis_count as f64);
+                    self.objects.with_label_values(&[server]).set(counts.resources_count as f64);
+                }
+            }
+            servers.insert(name, names.server.unwrap_or_default());
+        }
+        servers
+    }
+
+    /// Sets the gauges of the Applications on the `reported` clusters, and the counters of all syncs that this principal has seen.
+    fn set_applications(&self, source: &ArgoCdSource, reported: &BTreeMap<AgentName, String>) {
+        for (agent, object) in source.applications.all() {
+            let application = Application::of(&object);
+            let [namespace, name, project] =
+                [object.namespace(), object.name(), application.spec().project()];
+            if let Some(server) = reported.get(&agent) {
+                set_application(&self.info, &self.conditions, &object, server);
+                self.application_labels.set(&[namespace, name, project], object.metadata.labels.as_ref());
+                // `increase` does not see the first value of a series. Without this 0, it would miss a failure after each move of
+                // the agent to another replica.
+                if let Some(phase) = application.operation_phase().filter(OperationPhase::has_failed) {
+                    self.syncs.with_label_values(&[
+                        namespace,
+                        name,
+                        project,
+                        server,
+                        phase.as_str(),
+                        "false",
+                    ]);
+                }
+            }
+
+            let Some(totals) = source.syncs.of(&object) else { continue };
+            let server = source.agents.clusters().names(&agent).server.unwrap_or_default();
+            self.sync_seconds.with_label_values(&[namespace, name, project, &server]).inc_by(totals.seconds);
+            for ((phase, is_dry_run), count) in totals.counts {
+                let labels = [namespace, name, project, &server, &phase, &is_dry_run.to_string()];
+                self.syncs.with_label_values(&labels).inc_by(count);
+            }
+        }
+    }
 }
 
 /// Sets the series of `argocd_app_info` and `argocd_app_condition` for one Application, whose cluster has the URL
@@ -166,4 +332,21 @@ fn repo_url_if_present(source: Source<'_>) -> Option<&str> {
 /// Returns a condition's type. Unlike [`Condition::kind`], this tells an absent type from an empty one.
 fn type_if_present(condition: Condition<'_>) -> Option<&str> {
     condition.json()["type"].as_str()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exported_labels_have_argo_cds_names() {
+        let keys = ["example.com/team-name", " env", "env", ""].map(str::to_owned);
+        let labels = LabelGauge::new(Opts::new("labels", "help"), &["name"], &keys).unwrap();
+        labels.set(&["shop"], Some(&[("example.com/team-name".to_owned(), "a".to_owned())].into()));
+        let text = prometheus::TextEncoder.encode_to_string(&labels.gauge.collect()).unwrap();
+        assert!(
+            text.contains(r#"labels{label_env="",label_example_com_team_name="a",name="shop"} 1"#),
+            "{text}"
+        );
+    }
 }

@@ -1,6 +1,5 @@
 //! Options for the control plane's API server and the namespaces to serve.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use tiphys_model::pattern::NamePattern;
 use tiphys_sync::reconciler::NamespaceCreation;
 
 use super::{embedded, non_zero};
+use crate::metrics::ExportedLabels;
 use crate::sync::settings::SyncSettings;
 
 #[derive(Debug, Clone, Args)]
@@ -70,6 +70,17 @@ pub(super) struct KubernetesOptions {
     /// Export argocd_app_info and other metrics of Argo CD's application controller for the agents' clusters
     #[arg(long, env = "TIPHYS_PRINCIPAL_ARGOCD_METRICS", action = ArgAction::Set, default_value = "true")]
     argocd_metrics: bool,
+    /// Labels of Applications to export in argocd_app_labels, as with this flag of Argo CD's application controller
+    #[arg(
+        long,
+        env = "TIPHYS_PRINCIPAL_METRICS_APPLICATION_LABELS",
+        value_name = "KEYS",
+        value_delimiter = ','
+    )]
+    metrics_application_labels: Vec<String>,
+    /// Labels of cluster Secrets to export in argocd_cluster_labels, as with this flag of Argo CD's application controller
+    #[arg(long, env = "TIPHYS_PRINCIPAL_METRICS_CLUSTER_LABELS", value_name = "KEYS", value_delimiter = ',')]
+    metrics_cluster_labels: Vec<String>,
 
     /// Hold deletions of more workloads and credentials than this within a minute, in one AppProject or in all; 0 holds none
     #[arg(long, env = "TIPHYS_PRINCIPAL_DELETION_LIMIT", value_name = "NUMBER", default_value = "25")]
@@ -97,18 +108,8 @@ impl KubernetesOptions {
             let pattern = NamePattern::new(&format!("/{pattern}/"));
             problems.ok_or_record(pattern.map_err(|invalid| ("--namespace-create-pattern", invalid).into()))
         });
-        let mut labels = BTreeMap::new();
-        for text in &self.namespace_create_labels {
-            match text.split_once('=') {
-                Some((key, value)) if options::check_label_selector(text).is_ok() && !value.is_empty() => {
-                    labels.insert(key.to_owned(), value.to_owned());
-                }
-                _ => problems.add(
-                    format!("--namespace-create-labels: {text:?} is not a label"),
-                    "write key=value, such as team=edge",
-                ),
-            }
-        }
+        let labels = options::check_labels("--namespace-create-labels", &self.namespace_create_labels);
+        let labels = problems.ok_or_record_all(labels).unwrap_or_default();
         let creation = NamespaceCreation { pattern, labels };
         problems.finish(|| Some(self.namespace_create_enable.then_some(creation)))
     }
@@ -154,7 +155,10 @@ impl KubernetesOptions {
                 queue_syncs_for: self.queue_syncs_for,
                 controller_settings: self.sync_controller_settings,
                 unscoped_repositories: self.sync_unscoped_repositories,
-                argocd_metrics: self.argocd_metrics,
+                argocd_metrics: self.argocd_metrics.then(|| ExportedLabels {
+                    applications: self.metrics_application_labels.clone(),
+                    clusters: self.metrics_cluster_labels.clone(),
+                }),
                 deletion_limit: Some(self.deletion_limit).filter(|limit| *limit > 0),
             };
             Some((access, namespace?, settings))

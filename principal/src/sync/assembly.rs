@@ -29,12 +29,13 @@ use super::status::unwritten::UnwrittenStatuses;
 use super::status::writer::StatusWriter;
 use crate::component::Component;
 use crate::fleet::registry::AgentRegistry;
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, SyncCounts};
 
 /// The synchronisation's components, and the parts of it that the rest of the principal calls.
 pub(crate) struct Synchronization {
     pub(crate) components: Vec<Arc<dyn Component>>,
     pub(crate) mismatch_check: MismatchCheck,
+    pub(crate) sync_counts: Arc<SyncCounts>,
     outbound: Arc<Outbound>,
 }
 
@@ -75,6 +76,7 @@ impl Synchronization {
         };
         let statuses =
             Arc::new(StatusWriter::new(sources, outbound.clone(), requests.clone(), unwritten.clone()));
+        let sync_counts = statuses.sync_counts();
         let synchronizer = Synchronizer {
             inventory: inventory.clone(),
             ledger: ledger.clone(),
@@ -116,7 +118,7 @@ impl Synchronization {
         ];
         let mismatch_check =
             MismatchCheck { inventory: inventory.clone(), ledger, registry: registry.clone(), principal_uid };
-        Self { components, mismatch_check, outbound }
+        Self { components, sync_counts, mismatch_check, outbound }
     }
 
     /// Returns a function that sends an agent its AppProjects again.

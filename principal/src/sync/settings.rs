@@ -7,6 +7,8 @@ use tiphys_model::timing::DISCONNECT_GRACE_PERIOD;
 use tiphys_rules::sync::quiet;
 use tiphys_sync::reconciler::NamespaceCreation;
 
+use crate::metrics::ExportedLabels;
+
 /// Which resources are exchanged with agents, and how.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyncSettings {
@@ -40,8 +42,8 @@ pub struct SyncSettings {
     pub controller_settings: bool,
     /// Whether clusters get the repository Secrets that their Applications use even if those name no AppProject.
     pub unscoped_repositories: bool,
-    /// Whether the principal exports the application controller's metrics about Applications and clusters.
-    pub argocd_metrics: bool,
+    /// The labels in the application controller's metrics, or `None` if the principal does not export those metrics.
+    pub argocd_metrics: Option<ExportedLabels>,
     /// The number of workloads and credentials that may be deleted within a minute without a confirmation, or `None` for no
     /// limit. An AppProject's annotation overrides it, even if it is `None`. It also limits the keys removed from fleet maps, but
     /// not the deletions that autonomous agents report.
@@ -63,7 +65,7 @@ impl Default for SyncSettings {
             queue_syncs_for: Duration::ZERO,
             controller_settings: false,
             unscoped_repositories: false,
-            argocd_metrics: true,
+            argocd_metrics: Some(ExportedLabels::default()),
             deletion_limit: Some(25),
         }
     }

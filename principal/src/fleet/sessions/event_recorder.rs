@@ -4,6 +4,7 @@
 
 use tiphys_core::security::blocklist::RevokedCertificate;
 use tiphys_kube::event_recorder::{Event, EventRecorder, Regarding};
+use tiphys_model::argocd::Application;
 use tiphys_model::argocd::annotation::DELETION_LIMIT;
 use tiphys_model::{AgentName, Kind, Mode, Object};
 use tiphys_sync::reconciler::Reverted;
@@ -141,6 +142,13 @@ impl AgentEventRecorder {
     pub(crate) fn sync_not_delivered(&self, application: &Object, why: &str) {
         let about = Regarding::object(Kind::Application, application);
         self.0.record(about, Event::warning("SyncNotDelivered", "Synchronize", why));
+    }
+
+    /// Records that the last sync of an Application has failed on its cluster. The reason is that of Argo CD's own Event there.
+    pub(crate) fn sync_failed(&self, application: &Object) {
+        let note = format!("Sync operation failed: {}", Application::of(application).operation_message());
+        let about = Regarding::object(Kind::Application, application);
+        self.0.record(about, Event::warning("OperationCompleted", "Synchronize", &note));
     }
 
     /// Records on the agent's cluster Secret that deletions of its copies are held. `note` has their number and the reason.

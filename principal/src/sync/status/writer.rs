@@ -34,6 +34,7 @@ use super::overlay::{self, Facts, Report, StatusPlan, SyncRequest};
 use super::substitute;
 use super::unwritten::UnwrittenStatuses;
 use crate::component::{Component, ResourceChange};
+use crate::metrics::{LastSync, SyncCounts};
 use crate::routing::status_queue::{Urgency, Visit};
 use crate::sync::operations::requests::Requests;
 use crate::sync::outbound::Outbound;
@@ -52,6 +53,7 @@ pub(crate) struct StatusWriter {
     unwritten: Arc<UnwrittenStatuses>,
     backlog: Backlog,
     syncs: Mutex<Syncs>,
+    sync_counts: Arc<SyncCounts>,
 }
 
 #[tonic::async_trait]
@@ -63,6 +65,7 @@ impl Component for StatusWriter {
         let key = change.object().key(Kind::Application);
         let Change::Applied { old, new } = change else {
             self.syncs.lock().forget_finished(&key, None);
+            self.sync_counts.forget(&key);
             return;
         };
         if !has_refresh(new) && Application::of(new).operation().is_some_and(Operation::is_progressive_sync) {
@@ -95,7 +98,20 @@ impl StatusWriter {
     ) -> Self {
         let inventory = Arc::clone(&sources.inventory);
         let backlog = Backlog::new(inventory.clone(), unwritten.clone(), outbound.metrics.clone());
-        Self { inventory, sources, outbound, requests, unwritten, backlog, syncs: Mutex::default() }
+        Self {
+            inventory,
+            sources,
+            outbound,
+            requests,
+            unwritten,
+            backlog,
+            syncs: Mutex::default(),
+            sync_counts: Arc::default(),
+        }
+    }
+
+    pub(crate) fn sync_counts(&self) -> Arc<SyncCounts> {
+        Arc::clone(&self.sync_counts)
     }
 
     /// Fails the sync that is requested on an Application, unless its cluster has started it.
@@ -150,8 +166,12 @@ impl StatusWriter {
             (Some(stored), None) => self.decide_visit(key, stored),
             (Some(_), Some(_)) | (None, _) => (Decision::Nothing, None),
         };
+        let decide = |existing: Option<&Object>| {
+            let (decision, plan) = decide(existing);
+            (decision, (plan, existing.map(LastSync::of)))
+        };
         // The watch has to report this write. That sends a refresh to the agent, and takes a failed sync out of its outbox.
-        let (written, plan) =
+        let (written, (plan, last_sync)) =
             match self.inventory.reconciler().apply_returning(key, Recording::ByWatch, decide).await {
                 Ok(result) => result,
                 Err(error) => {
@@ -159,6 +179,9 @@ impl StatusWriter {
                     return Visit::Failed;
                 }
             };
+        if let (Some(before), WriteResult::Updated { object, .. }) = (last_sync, &written) {
+            self.sync_counts.count(&before, object);
+        }
         let is_written = written != WriteResult::Unchanged;
         if let Some(reset) = &reset {
             self.sources.destinations.finish_reset(key, reset, is_written);

@@ -8,12 +8,13 @@ use k8s_openapi::api::events::v1::Event;
 use kube::ResourceExt as _;
 use kube::api::{Api, PostParams};
 use serde_json::json;
-use tiphys_core::process::metrics;
+use tiphys_core::process::{clock, metrics};
 use tiphys_kube::event_recorder::Limits;
 use tiphys_model::Kind;
 use tiphys_proto::auth::AuthRequest;
 use tiphys_proto::auth::authentication_client::AuthenticationClient;
 use tiphys_rules::sync::ownership::AdoptionPolicy;
+use tiphys_test::installation::figure;
 
 use crate::harness::fleet::{Cluster, Fleet, application, delete, merge, revision};
 use crate::harness::raw_agent::{Raw, channel};
@@ -223,4 +224,37 @@ async fn repository_without_project_gets_event() {
     let events: Api<Event> = Api::namespaced(fleet.control.client(), &fleet.namespace);
     let told = until_told(&events, secret.uid().as_deref(), "NotSent", |_| true).await;
     assert!(note(&told).contains("names no AppProject"), "{}", note(&told));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_sync_is_counted_once_and_gets_an_event() {
+    for autonomous in [&[][..], &["edge"]] {
+        let mut fleet = fleet(&["edge"], autonomous, EAGER).await;
+        fleet.start_all().await;
+        let control = fleet.at_control(Kind::Application, "edge");
+        let cluster = fleet.at_cluster(Kind::Application, "edge");
+        let owner = if autonomous.is_empty() { &control } else { &cluster };
+        owner.create(&PostParams::default(), &application("shop", "main")).await.unwrap();
+        Fleet::until_is(&cluster, "shop", "the cluster's", |_| true).await;
+        let shown = Fleet::until_is(&control, "shop", "the control plane's", |_| true).await;
+
+        let now = format!("{:.0}", clock::now());
+        let state = json!({"phase": "Failed", "message": "a hook", "startedAt": now, "finishedAt": now, "operation": {"sync": {}}});
+        for health in ["Healthy", "Degraded"] {
+            merge(
+                &cluster,
+                "shop",
+                json!({"status": {"operationState": state, "health": {"status": health}}}),
+            )
+            .await;
+            Fleet::until_is(&control, "shop", health, |shop| {
+                shop.data["status"]["health"]["status"] == health
+            })
+            .await;
+        }
+        let events: Api<Event> = Api::namespaced(fleet.control.client(), "edge");
+        let event = until_told(&events, shown.uid().as_deref(), "OperationCompleted", |_| true).await;
+        assert_eq!((note(&event), &event.series), ("Sync operation failed: a hook", &None));
+        assert_eq!(figure(&fleet.figures, "argocd_app_sync_total", &[("phase", "Failed")]) as u8, 1);
+    }
 }

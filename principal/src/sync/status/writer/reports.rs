@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tiphys_core::process::clock;
 use tiphys_core::process::retry::retry_as_asked;
 use tiphys_kube::write_result::WriteResult;
-use tiphys_model::argocd::overlay::compose;
+use tiphys_model::argocd::overlay::{compose, split};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Event, Kind, Object, ResourceKey};
 use tiphys_rules::sync::mirror::{Desired, Mirror};
@@ -17,6 +18,7 @@ use tiphys_sync::reconciler::{Recording, WRITE_TIMEOUT};
 
 use super::{StatusWriter, seal_as_own};
 use crate::fleet::sessions::Agent;
+use crate::metrics::LastSync;
 use crate::routing::status_queue::Urgency;
 use crate::sync::status::overlay::{Report, StatusPlan, SyncRequest};
 use crate::sync::status::unwritten::Unwritten;
@@ -168,7 +170,9 @@ impl StatusWriter {
         let desired = filter(desired);
         let accept = |mirror: &mut Mirror| mirror.accept(key.clone(), Desired::Present(Arc::new(desired)));
         let gate = self.backlog.gate(agent, key);
+        let last_sync = Mutex::new(None);
         let decide = |existing: Option<&Object>| {
+            *last_sync.lock() = existing.map(LastSync::of);
             if existing.map(Object::resource_version) != known.as_deref().map(Object::resource_version) {
                 let (desired, newer) = self.with_overlay(incoming, copy, existing);
                 if newer.overlay != plan.overlay {
@@ -183,7 +187,8 @@ impl StatusWriter {
             }
             gate.pass(existing, decision)
         };
-        reconciler.accept(key, accept, decide).await?;
+        let written = reconciler.accept(key, accept, decide).await?;
+        self.record_ended_sync(last_sync.into_inner(), &written);
 
         let shown = Object { status: compose(&plan.reported, &plan.overlay), ..application.clone() };
         let end_requests = |existing: Option<&Object>, may_be_older: bool| {
@@ -224,6 +229,17 @@ impl StatusWriter {
         (desired, plan)
     }
 
+    /// Counts the sync whose end a report has brought, if any, and records an Event if it has failed on the cluster.
+    fn record_ended_sync(&self, before: Option<LastSync>, written: &WriteResult) {
+        if let (Some(before), WriteResult::Updated { object, .. }) = (before, written)
+            && let Some(sync) = self.sync_counts.count(&before, object)
+            && sync.phase.has_failed()
+            && split(object).1.sync.is_none()
+        {
+            self.inventory.agents().event_recorder.sync_failed(object);
+        }
+    }
+
     fn may_be_older(&self, incoming: Incoming<'_>, existing: Option<&Object>) -> bool {
         self.requests.may_be_older(incoming.agent, incoming.key, incoming.event, existing)
             || existing.is_some_and(|existing| self.is_ending_sync(existing))
@@ -258,13 +274,14 @@ impl StatusWriter {
             {
                 operation_ids.begin_removal(existing);
             }
-            (decision, (crossing, result))
+            (decision, (crossing, existing.map(LastSync::of), result))
         };
         let write = || self.inventory.reconciler().apply_returning(key, Recording::InStore, &attempt);
         let done = retry_as_asked(WRITE_TIMEOUT, Error::retry_after, write).await;
         operation_ids.end_removal(key, self.inventory.application_store().get(key).as_deref());
 
-        let (written, (crossing, result)) = done?;
+        let (written, (crossing, last_sync, result)) = done?;
+        self.record_ended_sync(last_sync, &written);
         match crossing {
             Crossing::Crossed => self.requests.crossed(agent, key),
             Crossing::HasSeenAll => self.requests.answered(agent, key),
