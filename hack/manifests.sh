@@ -134,7 +134,7 @@ check_second_installation() {
 check_reused_values() { # CHART
   local old=$scratch/old-$1 values
   cp -r "$charts/$1" "$old"
-  sed -i -E '/^(catalog|bus|kafka|join|updateStrategy|ingress|tlsRoute|prometheusRule):/,/^$/d; /^  argocdRedis:/d' "$old/values.yaml"
+  sed -i -E '/^(host|argocd|catalog|bus|kafka|join|updateStrategy|ingress|tlsRoute|prometheusRule):/,/^$/d; /^  argocd(Redis|RepoServer):/d' "$old/values.yaml"
   for values in "$charts/$1"/ci/{all,catalog}.yaml; do
     helm template tiphys "$charts/$1" --values "$values" >"$scratch/new.yaml"
     helm template tiphys "$old" --values "$values" | diff "$scratch/new.yaml" - >&2 ||
@@ -156,7 +156,7 @@ principal_connections() { # PRINCIPAL AGENT REDIS
   local proxy redis_proxy=argocd-agent-redis-proxy:6379
   proxy=$(default resource-proxy-address)
   agent_connections "$2" "$3"
-  # All three components read redis.server.
+  # All three components use the proxy if redis.server names it.
   printf '%s\n' "allow $1 $3" "allow argocd-server $proxy" "allow argocd-"{server,repo-server,application-controller}" $redis_proxy" \
     "deny "{stranger,outside,"$2"}" "{"$proxy","$redis_proxy"} \
     "allow "{outside,"$2"}" $1:443" "allow outside $1:$site_port" "allow $1 outside:$site_port"
@@ -192,6 +192,15 @@ check_network() {
     "allow argocd-application-controller argocd-agent-agent-repo-server:8081" \
     "deny "{stranger,outside,argocd-server}" argocd-agent-agent-repo-server:8081" |
     reach "$scratch/without-git.yaml" "$theirs/install.yaml" manifests/network/argocd-repo-server.yaml
+
+  # The operator's pods have only the label with their name, like those of the manifests, but it begins with that of the instance.
+  sed -E 's/(name: )argocd-/\1openshift-gitops-/' "$theirs/install.yaml" >"$scratch/operator.yaml"
+  helm template tiphys "$charts/tiphys-principal" --values "$charts/tiphys-principal/ci/openshift.yaml" \
+    --set networkPolicy.argocdRepoServer=true,params.principal.repo-server-agents=edge-1 >"$scratch/openshift.yaml"
+  helm template tiphys "$charts/tiphys-agent" --values "$charts/tiphys-agent/ci/openshift.yaml" >>"$scratch/openshift.yaml"
+  printf '%s\n' "allow openshift-gitops-server argocd-agent-"{redis-proxy:6379,resource-proxy:9090} \
+    "allow argocd-agent-"{principal,agent}" openshift-gitops-redis:6379" "allow argocd-agent-principal openshift-gitops-repo-server:8081" \
+    "deny stranger "{argocd-agent-redis-proxy:6379,openshift-gitops-repo-server:8081} | reach "$scratch/openshift.yaml" "$scratch/operator.yaml"
 }
 
 # A real API server must accept all objects and their pods without a warning.

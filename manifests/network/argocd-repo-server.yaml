@@ -3,7 +3,7 @@
 #
 #   kubectl apply --namespace argocd -f manifests/network/argocd-repo-server.yaml
 #
-# The chart does not install it: where the repo-server has no policy yet, this one shuts out all others.
+# The chart has it as networkPolicy.argocdRepoServer. Where the repo-server has no policy yet, this one shuts out all others.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

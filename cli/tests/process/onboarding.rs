@@ -221,3 +221,20 @@ async fn shell_completes_agents_of_the_chosen_control_plane() {
         assert_eq!(complete(line).await, candidates, "{line}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_first_ca_is_not_replaced_after_its_loss() {
+    let operator = operator().await;
+    let init = "pki init --only-first-ca --dns localhost";
+    operator.does(init).await;
+    operator.does("agent create edge-1").await;
+    operator.does(init).await;
+
+    let secrets: Api<Secret> = Api::namespaced(operator.control.client.clone(), "argocd");
+    for name in ["argocd-agent-ca", "argocd-agent-principal-tls", "argocd-agent-resource-proxy-tls"] {
+        secrets.delete(name, &DeleteParams::default()).await.unwrap();
+    }
+    let run = operator.run(init).await;
+    assert!(run.code == Some(1) && run.stderr.contains("lock out"), "{}", run.stderr);
+    assert_eq!(secrets.get_opt("argocd-agent-ca").await.unwrap(), None);
+}

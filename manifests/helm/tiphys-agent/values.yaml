@@ -16,6 +16,16 @@ image:
 # Image pull Secrets, in addition to a parent chart's global.imagePullSecrets.
 imagePullSecrets: []
 
+# The Argo CD in this namespace. The defaults fit its manifests, and its Helm chart with any release name.
+argocd:
+  # Prefix of the label app.kubernetes.io/name on its pods: the name of the operator's ArgoCD resource, or the chart's nameOverride.
+  name: argocd
+  redisSecret:
+    # Secret with the password of Redis. The operator's is NAME-redis-initial-password.
+    name: argocd-redis
+    # Key of that password. The operator's is admin.password.
+    key: auth
+
 # Options of the agent, as keys of the ConfigMap argocd-agent-params. docs/src/parameters.md lists all of them. agent.mode and
 # agent.server.address are required. A key may also be nested, as in `--set params.agent.mode=managed`, and then overrides the
 # dotted one.
@@ -51,8 +61,8 @@ rbac:
 # Additional RBAC permissions that the control plane gets in this cluster through the resource proxy. agent.proxy-policy
 # restricts them further.
 resourceProxy:
-  # `none`; `view` or `edit`, like Kubernetes' roles of these names; or `all`. Argo CD's UI needs `all` to show and delete
-  # every resource of an Application.
+  # `none`; `view` or `edit`, like Kubernetes' roles of these names; `read`, which opens every resource but Secrets; or `all`.
+  # See docs/src/install.md.
   role: none
   # Additional rules of a ClusterRole.
   rules: []

@@ -1,3 +1,7 @@
+# DNS name or IP address at which agents reach the principal. With it, a Job creates the CA, the certificates and the JWT signing
+# key that are missing. Leave it empty if you or cert-manager provide them.
+host: ""
+
 # Base name of all objects. By default they have argocd-agent's names, so that either can replace the other. Set it only for a
 # second installation in the same cluster.
 fullnameOverride: ""
@@ -16,6 +20,16 @@ image:
 # Image pull Secrets, in addition to a parent chart's global.imagePullSecrets.
 imagePullSecrets: []
 
+# The Argo CD in this namespace. The defaults fit its manifests, and its Helm chart with any release name.
+argocd:
+  # Prefix of the label app.kubernetes.io/name on its pods: the name of the operator's ArgoCD resource, or the chart's nameOverride.
+  name: argocd
+  redisSecret:
+    # Secret with the password of Redis. The operator's is NAME-redis-initial-password.
+    name: argocd-redis
+    # Key of that password. The operator's is admin.password.
+    key: auth
+
 # Options of the principal, as keys of the ConfigMap argocd-agent-params. docs/src/parameters.md lists all of them. A key may
 # also be nested, as in `--set params.principal.log.level=debug`, and then overrides the dotted one.
 params:
@@ -25,7 +39,8 @@ params:
   principal.healthz.port: 8003
 
 # Number of principals. More than one gives high availability: they share the agents, and updates have no downtime.
-replicas: 1
+# auto: 2 if host is set, and otherwise 1.
+replicas: auto
 
 rbac:
   # Creates the roles and their bindings.
@@ -111,7 +126,7 @@ service:
 ingress:
   # Creates the Ingress.
   enabled: false
-  # Required: the DNS name that agents connect to.
+  # The DNS name that agents connect to. Default: host.
   host: ""
   # Class of the Ingress.
   className: ""
@@ -122,7 +137,7 @@ ingress:
 tlsRoute:
   # Creates a TLSRoute.
   enabled: false
-  # Required: the DNS name that agents connect to.
+  # The DNS name that agents connect to. Default: host.
   host: ""
   # Required: the Gateways, each with a listener in the TLS mode Passthrough.
   parentRefs: []
@@ -133,6 +148,9 @@ networkPolicy:
   # Admits this pod to Argo CD's Redis. auto: if Helm finds Argo CD's own NetworkPolicy for Redis, or cannot look, as with
   # `helm template` and in an Application. Where Redis has none, the policy shuts out other clients, such as Prometheus.
   argocdRedis: auto
+  # Admits this pod to Argo CD's repo-server. auto: if the principal renders manifests, and Helm finds Argo CD's own NetworkPolicy
+  # for the repo-server. With `helm template` and in an Application, it finds none.
+  argocdRepoServer: auto
   # Peers that may scrape metrics.
   metricsFrom:
     - namespaceSelector:

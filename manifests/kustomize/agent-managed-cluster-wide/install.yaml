@@ -461,6 +461,9 @@ spec:
             - name: REDIS_PASSWORD
               valueFrom:
                 secretKeyRef: {name: argocd-redis, key: auth, optional: true}
+            - name: TIPHYS_ARGOCD_REDIS_SERVER
+              valueFrom:
+                configMapKeyRef: {name: argocd-cmd-params-cm, key: redis.server, optional: true}
             - name: TIPHYS_CONFIG
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.config, optional: true}
@@ -599,6 +602,9 @@ spec:
             - name: TIPHYS_AGENT_PROXY_READ_ONLY
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.proxy-read-only, optional: true}
+            - name: TIPHYS_AGENT_PROXY_DENY_SECRETS
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: agent.proxy-deny-secrets, optional: true}
             - name: TIPHYS_AGENT_PROXY_IMPERSONATE
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.proxy-impersonate, optional: true}
@@ -623,6 +629,9 @@ spec:
             - name: ARGOCD_AGENT_REDIS_TLS_INSECURE
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.redis.tls.insecure, optional: true}
+            - name: TIPHYS_ARGOCD_NAME
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: agent.argocd-name, optional: true}
             - name: ARGOCD_AGENT_CACHE_REFRESH_INTERVAL
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.cache.refresh-interval, optional: true}

@@ -620,6 +620,12 @@ spec:
             - name: REDIS_PASSWORD
               valueFrom:
                 secretKeyRef: {name: argocd-redis, key: auth, optional: true}
+            - name: TIPHYS_ARGOCD_REDIS_SERVER
+              valueFrom:
+                configMapKeyRef: {name: argocd-cmd-params-cm, key: redis.server, optional: true}
+            - name: TIPHYS_ARGOCD_REPO_SERVER
+              valueFrom:
+                configMapKeyRef: {name: argocd-cmd-params-cm, key: repo.server, optional: true}
             - name: TIPHYS_CONFIG
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.config, optional: true}
@@ -743,6 +749,12 @@ spec:
             - name: TIPHYS_PRINCIPAL_ARGOCD_METRICS
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.argocd-metrics, optional: true}
+            - name: TIPHYS_PRINCIPAL_METRICS_APPLICATION_LABELS
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.metrics-application-labels, optional: true}
+            - name: TIPHYS_PRINCIPAL_METRICS_CLUSTER_LABELS
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.metrics-cluster-labels, optional: true}
             - name: TIPHYS_PRINCIPAL_DELETION_LIMIT
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.deletion-limit, optional: true}
@@ -806,6 +818,12 @@ spec:
             - name: ARGOCD_PRINCIPAL_SELF_REGISTRATION_CLIENT_CERT_SECRET
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.self-registration-client-cert-secret, optional: true}
+            - name: ARGOCD_PRINCIPAL_SELF_REGISTRATION_SECRET_LABELS
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.self-registration-secret-labels, optional: true}
+            - name: TIPHYS_ARGOCD_NAME
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.argocd-name, optional: true}
             - name: ARGOCD_PRINCIPAL_REDIS_SERVER_ADDRESS
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.redis.server.address, optional: true}
@@ -983,6 +1001,15 @@ spec:
             - name: ARGOCD_PRINCIPAL_HA_ADMIN_AUTH
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.ha-admin-auth, optional: true}
+            - name: ARGOCD_PRINCIPAL_HA_ADMIN_TLS_CERT
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.ha-admin-tls-cert, optional: true}
+            - name: ARGOCD_PRINCIPAL_HA_ADMIN_TLS_KEY
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.ha-admin-tls-key, optional: true}
+            - name: ARGOCD_PRINCIPAL_HA_ADMIN_CA
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.ha-admin-ca, optional: true}
             - name: ARGOCD_PRINCIPAL_HA_ALLOWED_REPLICATION_CLIENTS
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.ha-allowed-replication-clients, optional: true}

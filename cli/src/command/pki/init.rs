@@ -2,10 +2,12 @@
 //! and the JWT signing key.
 
 use clap::{ArgAction, Args};
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use tiphys_core::process::clock;
 use tiphys_core::security::pki::{Ca, Certificate};
 use tiphys_core::security::token::Issuer;
+use tiphys_kube::cluster_secret::{self, Cluster};
+use tiphys_model::argocd::PRINCIPAL_IDENTITY;
 
 use super::issue::{PRINCIPAL, PROXY, hosts, tls_secret};
 use crate::failure::{Failure, OrFail as _};
@@ -30,6 +32,9 @@ pub(crate) struct Init {
     /// Replace an existing CA; certificates that it signed become invalid, unless ca.crt has the old CA
     #[arg(long, short, action = ArgAction::Set, default_value = "false")]
     force: bool,
+    /// Create no CA if a principal has run here, or clusters have certificates; for unattended runs, as in the chart
+    #[arg(long, action = ArgAction::Set, default_value = "false", conflicts_with = "force")]
+    only_first_ca: bool,
     /// Validity of the CA, in days
     #[arg(long, value_name = "DAYS", default_value_t = CA_DAYS, value_parser = clap::value_parser!(u32).range(1..=36500))]
     days: u32,
@@ -41,6 +46,9 @@ pub(crate) struct Init {
 
 pub(super) async fn run(targets: &Targets, options: Init) -> Result<(), Failure> {
     options.key.algorithm()?;
+    if options.only_first_ca {
+        check_ca_not_lost(&targets.control_plane().await?).await?;
+    }
     if options.dns.is_empty() && options.ip.is_empty() {
         return create_ca(&targets.control_plane().await?, &options).await;
     }
@@ -50,6 +58,26 @@ pub(super) async fn run(targets: &Targets, options: Init) -> Result<(), Failure>
             .remedy("give the name at which agents reach the principal"));
     }
     create_missing(&targets.control_plane().await?, &options, &hosts).await
+}
+
+/// Fails if the CA's Secret is missing from a control plane that has had one.
+async fn check_ca_not_lost(site: &Site) -> Result<(), Failure> {
+    if write::read(site, names::CA).await?.is_some() {
+        return Ok(());
+    }
+    let failed = "cannot tell whether this control plane has had a CA";
+    let identity = site.api::<ConfigMap>().get_opt(PRINCIPAL_IDENTITY).await.or_fail(failed)?;
+    let secrets = site.api::<Secret>().list(&cluster_secret::selection("")).await.or_fail(failed)?;
+    let mut clusters = secrets.iter().filter_map(|secret| Cluster::read(secret).ok());
+    let has_issued =
+        clusters.any(|cluster| cluster.agent_in_url().is_some() && cluster.certificate().is_some());
+    if identity.is_none() && !has_issued {
+        return Ok(());
+    }
+    let what =
+        format!("Secret {}/{} is lost, and a new CA would lock out all agents", site.namespace, names::CA);
+    Err(Failure::new(what)
+        .remedy("restore the CA from a backup; to start over, run `tiphys pki init --dns NAME` yourself"))
 }
 
 impl Init {

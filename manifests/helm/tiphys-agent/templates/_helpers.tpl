@@ -111,6 +111,8 @@ labels:
 {{- /* The variables that read the ConfigMap, without those that extraEnv sets. */ -}}
 {{- define "tiphys-agent.environment" -}}
 {{- $text := .Files.Get "files/environment.yaml" | replace "argocd-agent-params" (include "tiphys-agent.params" .) -}}
+{{- $secret := merge dict (default dict (.Values.argocd).redisSecret) (dict "name" "argocd-redis" "key" "auth") -}}
+{{- $text = replace "name: argocd-redis, key: auth" (printf "name: %s, key: %s" $secret.name $secret.key) $text -}}
 {{- range .Values.extraEnv -}}
 {{- $text = regexReplaceAll (printf `\n- name: %s(\n  .*)+` (regexQuoteMeta .name)) $text "" -}}
 {{- end -}}
@@ -126,14 +128,24 @@ labels:
 {{- with uniq $references }}{{ toYaml . }}{{ end -}}
 {{- end }}
 
+{{- define "tiphys-agent.argoCDName" -}}
+{{- default "argocd" (.Values.argocd).name -}}
+{{- end }}
+
+{{- /* An expression that selects the pods of these components of Argo CD: (list . "server" "redis") */ -}}
+{{- define "tiphys-agent.argoCDPods" -}}
+{{- $prefix := printf "%s-" (include "tiphys-agent.argoCDName" (first .)) -}}
+{key: app.kubernetes.io/name, operator: In, values: [{{ $prefix }}{{ rest . | join (print ", " $prefix) }}]}
+{{- end }}
+
 {{- /*
-Peers of a NetworkPolicy: Argo CD's pods of these names. Its own manifests label pods with the name only. In its Helm chart the
+The same as peers of a NetworkPolicy. Argo CD's manifests and its operator label pods with the name only. In its Helm chart the
 names can differ, and all pods have part-of.
 */ -}}
 {{- define "tiphys-agent.argoCD" -}}
 - podSelector:
     matchExpressions:
-      - {key: app.kubernetes.io/name, operator: In, values: [{{ join ", " . }}]}
+      - {{ include "tiphys-agent.argoCDPods" . }}
 - podSelector:
     matchLabels:
       app.kubernetes.io/part-of: argocd
@@ -198,6 +210,9 @@ labels:
 {{- /* The parameters as JSON, with those that other values imply. */ -}}
 {{- define "tiphys-agent.allParams" -}}
 {{- $params := mergeOverwrite (include "tiphys-agent.givenParams" . | fromJson) (include "tiphys-agent.brokerParams" . | fromJson) -}}
+{{- if ne (include "tiphys-agent.argoCDName" .) "argocd" -}}
+{{- $_ := set $params "agent.argocd-name" .Values.argocd.name -}}
+{{- end -}}
 {{- if (.Values.runner).enabled -}}
 {{- if get $params "agent.runner" }}{{ fail "runner.enabled sets agent.runner: remove it from params" }}{{ end -}}
 {{- $pods := printf "pod:%s/app.kubernetes.io/name=%s" (include "tiphys-agent.runner.namespace" .) (include "tiphys-agent.runner.name" .) -}}

@@ -6,8 +6,9 @@
 {{- if not $policies -}}
 {{- $wanted = "true" -}}
 {{- end -}}
+{{- $redis := printf "%s-redis" (include "tiphys-agent.argoCDName" .) -}}
 {{- range $policies.items -}}
-{{- if has (dig "spec" "podSelector" "matchLabels" "app.kubernetes.io/name" "" .) (list "argocd-redis" "argocd-redis-ha-haproxy") -}}
+{{- if has (dig "spec" "podSelector" "matchLabels" "app.kubernetes.io/name" "" .) (list $redis (print $redis "-ha-haproxy")) -}}
 {{- $wanted = "true" -}}
 {{- end -}}
 {{- end -}}
@@ -21,7 +22,7 @@ metadata:
 spec:
   podSelector:
     matchExpressions:
-      - {key: app.kubernetes.io/name, operator: In, values: [argocd-redis, argocd-redis-ha-haproxy]}
+      - {{ include "tiphys-agent.argoCDPods" (list . "redis" "redis-ha-haproxy") }}
   policyTypes: [Ingress]
   ingress:
     - from:
@@ -31,7 +32,7 @@ spec:
         # For an Argo CD without its own policy.
         - podSelector:
             matchExpressions:
-              - {key: app.kubernetes.io/name, operator: In, values: [argocd-server, argocd-repo-server, argocd-application-controller]}
+              - {{ include "tiphys-agent.argoCDPods" (list . "server" "repo-server" "application-controller") }}
       ports:
         - {port: 6379, protocol: TCP}
 {{- end }}

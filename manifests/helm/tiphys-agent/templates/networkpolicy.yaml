@@ -22,7 +22,7 @@ spec:
     - from:
         - podSelector:
             matchLabels:
-              app.kubernetes.io/name: argocd-application-controller
+              app.kubernetes.io/name: {{ include "tiphys-agent.argoCDName" . }}-application-controller
         - podSelector:
             matchLabels:
               app.kubernetes.io/part-of: argocd
@@ -50,7 +50,7 @@ spec:
         - {port: {{ . }}, protocol: TCP}
         {{- end }}
     - to:
-        {{- include "tiphys-agent.argoCD" (list "argocd-redis" "argocd-redis-ha-haproxy") | nindent 8 }}
+        {{- include "tiphys-agent.argoCD" (list . "redis" "redis-ha-haproxy") | nindent 8 }}
       ports:
         - {port: 6379, protocol: TCP}
     {{- with include "tiphys-agent.brokerPorts" . }}

@@ -1,4 +1,7 @@
 # renders: runAsNonRoot: true
 # renders: {port: 5353, protocol: UDP}
+# renders: name: openshift-gitops-redis-initial-password, key: admin.password
+# renders: principal.argocd-name: "openshift-gitops"
 # lacks: : 999
+argocd: {name: openshift-gitops, redisSecret: {name: openshift-gitops-redis-initial-password, key: admin.password}}
 podSecurityContext: {runAsUser: null, runAsGroup: null, fsGroup: null}

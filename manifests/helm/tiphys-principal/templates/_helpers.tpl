@@ -7,6 +7,28 @@
 {{- if .Values.fullnameOverride }}{{ .Values.fullnameOverride }}-params{{ else }}argocd-agent-params{{ end -}}
 {{- end }}
 
+{{- /* Installations from before the value `host` keep their one pod. */ -}}
+{{- define "tiphys-principal.replicas" -}}
+{{- if ne (toString .Values.replicas) "auto" }}{{ int .Values.replicas }}{{ else if .Values.host }}2{{ else }}1{{ end -}}
+{{- end }}
+
+{{- /* Not empty if the principal renders manifests. */ -}}
+{{- define "tiphys-principal.usesRepoServer" -}}
+{{- $compares := eq (include "tiphys-principal.param" (list . "principal.compare-rollout-manifests")) "true" -}}
+{{- if or $compares (include "tiphys-principal.param" (list . "principal.repo-server-agents")) }}true{{ end -}}
+{{- end }}
+
+{{- /* The port at which agents reach the value `host`, or an empty text if the values do not tell it. */ -}}
+{{- define "tiphys-principal.externalPort" -}}
+{{- if or (.Values.ingress).enabled (.Values.tlsRoute).enabled -}}
+443
+{{- else if eq .Values.service.type "LoadBalancer" -}}
+{{ .Values.service.port }}
+{{- else -}}
+{{ default "" .Values.service.nodePort }}
+{{- end -}}
+{{- end }}
+
 {{- define "tiphys-principal.serviceAccount" -}}
 {{- default (include "tiphys-principal.name" .) .Values.serviceAccount.name -}}
 {{- end }}
@@ -114,6 +136,8 @@ labels:
 {{- /* The variables that read the ConfigMap, without those that extraEnv sets. */ -}}
 {{- define "tiphys-principal.environment" -}}
 {{- $text := .Files.Get "files/environment.yaml" | replace "argocd-agent-params" (include "tiphys-principal.params" .) -}}
+{{- $secret := merge dict (default dict (.Values.argocd).redisSecret) (dict "name" "argocd-redis" "key" "auth") -}}
+{{- $text = replace "name: argocd-redis, key: auth" (printf "name: %s, key: %s" $secret.name $secret.key) $text -}}
 {{- range .Values.extraEnv -}}
 {{- $text = regexReplaceAll (printf `\n- name: %s(\n  .*)+` (regexQuoteMeta .name)) $text "" -}}
 {{- end -}}
@@ -129,14 +153,24 @@ labels:
 {{- with uniq $references }}{{ toYaml . }}{{ end -}}
 {{- end }}
 
+{{- define "tiphys-principal.argoCDName" -}}
+{{- default "argocd" (.Values.argocd).name -}}
+{{- end }}
+
+{{- /* An expression that selects the pods of these components of Argo CD: (list . "server" "redis") */ -}}
+{{- define "tiphys-principal.argoCDPods" -}}
+{{- $prefix := printf "%s-" (include "tiphys-principal.argoCDName" (first .)) -}}
+{key: app.kubernetes.io/name, operator: In, values: [{{ $prefix }}{{ rest . | join (print ", " $prefix) }}]}
+{{- end }}
+
 {{- /*
-Peers of a NetworkPolicy: Argo CD's pods of these names. Its own manifests label pods with the name only. In its Helm chart the
+The same as peers of a NetworkPolicy. Argo CD's manifests and its operator label pods with the name only. In its Helm chart the
 names can differ, and all pods have part-of.
 */ -}}
 {{- define "tiphys-principal.argoCD" -}}
 - podSelector:
     matchExpressions:
-      - {key: app.kubernetes.io/name, operator: In, values: [{{ join ", " . }}]}
+      - {{ include "tiphys-principal.argoCDPods" . }}
 - podSelector:
     matchLabels:
       app.kubernetes.io/part-of: argocd
@@ -145,6 +179,9 @@ names can differ, and all pods have part-of.
 {{- /* The parameters as JSON, with those that other values imply. */ -}}
 {{- define "tiphys-principal.allParams" -}}
 {{- $params := mergeOverwrite (include "tiphys-principal.givenParams" . | fromJson) (include "tiphys-principal.brokerParams" . | fromJson) -}}
+{{- if ne (include "tiphys-principal.argoCDName" .) "argocd" -}}
+{{- $_ := set $params "principal.argocd-name" .Values.argocd.name -}}
+{{- end -}}
 {{- if and (.Values.runs).enabled (not (hasKey $params "principal.web-port")) -}}
 {{- $_ := set $params "principal.web-port" 8004 -}}
 {{- end -}}
@@ -152,7 +189,7 @@ names can differ, and all pods have part-of.
 {{- $_ := set $params "principal.catalog" true -}}
 {{- end -}}
 {{- /* A single pod must have ended before the next one starts. */ -}}
-{{- if and (gt (int .Values.replicas) 1) (not (include "tiphys-principal.param" (list . "principal.shutdown-delay"))) -}}
+{{- if and (gt (include "tiphys-principal.replicas" . | int) 1) (not (include "tiphys-principal.param" (list . "principal.shutdown-delay"))) -}}
 {{- $_ := set $params "principal.shutdown-delay" "5s" -}}
 {{- end -}}
 {{- toJson $params -}}

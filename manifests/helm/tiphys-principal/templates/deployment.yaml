@@ -4,9 +4,9 @@ metadata:
   name: {{ include "tiphys-principal.name" . }}
   {{- include "tiphys-principal.metadata" . | nindent 2 }}
 spec:
-  replicas: {{ .Values.replicas }}
+  replicas: {{ include "tiphys-principal.replicas" . }}
   strategy:
-    {{- if gt (int .Values.replicas) 1 }}
+    {{- if gt (include "tiphys-principal.replicas" . | int) 1 }}
     type: RollingUpdate
     rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
     {{- else }}
@@ -61,7 +61,7 @@ spec:
             - name: web
               containerPort: {{ . }}
             {{- end }}
-            {{- if gt (int .Values.replicas) 1 }}
+            {{- if gt (include "tiphys-principal.replicas" . | int) 1 }}
             - name: peers
               containerPort: {{ include "tiphys-principal.port" (list . "principal.peer-port" 8005) }}
             {{- end }}
@@ -97,7 +97,7 @@ spec:
             {{- end }}
           env:
             {{- include "tiphys-principal.environment" . | nindent 12 }}
-            {{- if and (gt (int .Values.replicas) 1) (not (contains `"name":"TIPHYS_PRINCIPAL_PEER_HOST"` (toJson .Values.extraEnv))) }}
+            {{- if and (gt (include "tiphys-principal.replicas" . | int) 1) (not (contains `"name":"TIPHYS_PRINCIPAL_PEER_HOST"` (toJson .Values.extraEnv))) }}
             - name: TIPHYS_PRINCIPAL_PEER_HOST
               valueFrom:
                 fieldRef: {fieldPath: status.podIP}
@@ -144,7 +144,7 @@ spec:
       {{- if .Values.topologySpreadConstraints }}
       topologySpreadConstraints:
         {{- toYaml .Values.topologySpreadConstraints | nindent 8 }}
-      {{- else if gt (int .Values.replicas) 1 }}
+      {{- else if gt (include "tiphys-principal.replicas" . | int) 1 }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname

@@ -13,7 +13,7 @@ spec:
   ingressClassName: {{ quote . }}
   {{- end }}
   rules:
-    - host: {{ required "ingress.host is missing: the name that agents connect to, by which passthrough routes" .Values.ingress.host | quote }}
+    - host: {{ required "ingress.host is missing: the name that agents connect to, by which passthrough routes" (default .Values.host .Values.ingress.host) | quote }}
       http:
         paths:
           - path: /
@@ -39,7 +39,7 @@ spec:
     - {{ merge dict . (dict "group" "gateway.networking.k8s.io" "kind" "Gateway") | toJson }}
     {{- end }}
   hostnames:
-    - {{ required "tlsRoute.host is missing: the name that agents connect to, by which passthrough routes" .Values.tlsRoute.host | quote }}
+    - {{ required "tlsRoute.host is missing: the name that agents connect to, by which passthrough routes" (default .Values.host .Values.tlsRoute.host) | quote }}
   rules:
     - backendRefs:
         - {group: "", kind: Service, name: {{ $name }}, port: {{ .Values.service.port }}, weight: 1}

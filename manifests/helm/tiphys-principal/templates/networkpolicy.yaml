@@ -15,11 +15,11 @@ spec:
         - {port: principal, protocol: TCP}
     # Only Argo CD: the Redis proxy accepts the password of Redis, which other pods may know.
     - from:
-        {{- include "tiphys-principal.argoCD" (list "argocd-server" "argocd-repo-server" "argocd-application-controller") | nindent 8 }}
+        {{- include "tiphys-principal.argoCD" (list . "server" "repo-server" "application-controller") | nindent 8 }}
       ports:
         - {port: resource-proxy, protocol: TCP}
         - {port: redis-proxy, protocol: TCP}
-    {{- if gt (int .Values.replicas) 1 }}
+    {{- if gt (include "tiphys-principal.replicas" . | int) 1 }}
     # The principals forward requests to each other.
     - from:
         - podSelector:
@@ -61,10 +61,10 @@ spec:
         - {port: {{ . }}, protocol: TCP}
         {{- end }}
     - to:
-        {{- include "tiphys-principal.argoCD" (list "argocd-redis" "argocd-redis-ha-haproxy") | nindent 8 }}
+        {{- include "tiphys-principal.argoCD" (list . "redis" "redis-ha-haproxy") | nindent 8 }}
       ports:
         - {port: 6379, protocol: TCP}
-    {{- if gt (int .Values.replicas) 1 }}
+    {{- if gt (include "tiphys-principal.replicas" . | int) 1 }}
     - to:
         - podSelector:
             matchLabels:
@@ -72,8 +72,7 @@ spec:
       ports:
         - {port: peers, protocol: TCP}
     {{- end }}
-    {{- $compares := eq (include "tiphys-principal.param" (list . "principal.compare-rollout-manifests")) "true" }}
-    {{- if or $compares (include "tiphys-principal.param" (list . "principal.repo-server-agents")) }}
+    {{- if include "tiphys-principal.usesRepoServer" . }}
     # The repo-server, in any namespace. Its pods have the port 8081, whichever its Service has.
     - ports:
         {{- $address := include "tiphys-principal.param" (list . "principal.repo-server-address") | default ":8081" }}

@@ -1,4 +1,4 @@
-{{- if and (gt (int .Values.replicas) 1) .Values.rbac.create }}
+{{- if and (gt (include "tiphys-principal.replicas" . | int) 1) .Values.rbac.create }}
 {{- $name := include "tiphys-principal.name" . }}
 # The principals find each other by their Leases.
 apiVersion: rbac.authorization.k8s.io/v1

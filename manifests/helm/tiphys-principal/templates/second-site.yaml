@@ -1,5 +1,5 @@
 {{- $promotes := include "tiphys-principal.param" (list . "principal.ha-auto-promote") | int }}
-{{- if and (eq (include "tiphys-principal.param" (list . "principal.ha-enabled")) "true") $promotes (gt (int .Values.replicas) 1) }}
+{{- if and (eq (include "tiphys-principal.param" (list . "principal.ha-enabled")) "true") $promotes (gt (include "tiphys-principal.replicas" . | int) 1) }}
 {{- fail "principal.ha-auto-promote needs a single principal: set replicas to 1, or remove it from params" }}
 {{- end }}
 {{- if and (eq (include "tiphys-principal.param" (list . "principal.ha-enabled")) "true") .Values.rbac.create }}

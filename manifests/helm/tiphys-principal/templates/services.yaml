@@ -39,7 +39,11 @@ kind: Service
 metadata:
   name: {{ $name }}
   {{- include "tiphys-principal.metadata" . | nindent 2 }}
-  {{- with .Values.service.annotations }}
+  {{- $annotations := merge dict (default dict .Values.service.annotations) }}
+  {{- with and .Values.host (include "tiphys-principal.externalPort" .) }}
+  {{- $_ := set $annotations "tiphys.io/external-port" . }}
+  {{- end }}
+  {{- with $annotations }}
   annotations:
     {{- toYaml . | nindent 4 }}
   {{- end }}

@@ -1,0 +1,2 @@
+# /host
+host: principal.example.com:443
