@@ -106,6 +106,11 @@ pub(crate) fn no_remote_commands(server: &str) -> Failure {
     )
 }
 
+/// Returns true if an agent's image with this tag lacks `--proxy-deny-secrets`, and so would not start with the chart's role `read`.
+pub(crate) fn lacks_role_read(tag: &str) -> bool {
+    tag.trim_start_matches('v').starts_with("0.1.")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,6 +3,7 @@
 mod add;
 mod address;
 mod approve;
+mod argocd_core;
 mod create;
 mod delete;
 mod move_to;

@@ -7,7 +7,10 @@ use std::path::Path;
 
 use clap::{ArgMatches, Args, Command, ValueEnum};
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
-use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvFromSource, EnvVar, PodSpec, Secret};
+use k8s_openapi::api::core::v1::{
+    ConfigMap, Container, EnvFromSource, EnvVar, PodSpec, PodTemplateSpec, Secret,
+};
+use kube::api::ObjectMeta;
 use tiphys_core::process::options::{self, Loaded, Origin, Problem, Problems, Setting};
 use tiphys_principal::options::{Options as PrincipalOptions, Settings as PrincipalSettings};
 
@@ -49,7 +52,9 @@ pub(crate) struct Installation {
     pub(crate) workload: Option<String>,
     /// The service account of the pod, or `None` if the process does not run in a pod.
     pub(crate) service_account: Option<String>,
-    pub(crate) image: Option<String>,
+    /// The metadata of the workload, which is empty if the process does not run in a pod.
+    pub(crate) metadata: ObjectMeta,
+    pub(crate) container: Option<Container>,
     /// The names of the pod's `imagePullSecrets`.
     pub(crate) pull_secrets: Vec<String>,
     /// The container's arguments that follow the word `principal` or `agent`.
@@ -69,14 +74,16 @@ impl Installation {
     /// Finds the first Deployment or StatefulSet in the namespace that runs a principal or an agent, as `part` says. If no
     /// workload runs the principal, this looks for one outside pods. Returns `None` if nothing is found.
     pub(crate) async fn find(site: &Site, part: Part) -> Result<Option<Self>, Failure> {
-        for Workload { kind, name, pod } in workloads(site).await? {
+        for Workload { kind, metadata, template, .. } in workloads(site).await? {
+            let Some(pod) = template.spec else { continue };
             let Some((container, arguments)) = container_of(&pod, part) else { continue };
             let Environment { variables, problems } = Environment::read(site, container).await?;
             let service_account = pod.service_account_name.clone().unwrap_or_else(|| "default".to_owned());
             return Ok(Some(Self {
-                workload: Some(format!("{kind} {name}")),
+                workload: Some(format!("{kind} {}", metadata.name.as_deref().unwrap_or_default())),
                 service_account: Some(service_account),
-                image: container.image.clone(),
+                metadata,
+                container: Some(container.clone()),
                 pull_secrets: pod
                     .image_pull_secrets
                     .iter()
@@ -215,27 +222,36 @@ fn placeholder_kubeconfig(namespace: &str) -> std::io::Result<tempfile::NamedTem
 }
 
 /// A Deployment or a StatefulSet, with its pod template.
-struct Workload {
-    kind: &'static str,
-    name: String,
-    pod: PodSpec,
+pub(crate) struct Workload {
+    pub(super) kind: &'static str,
+    pub(super) metadata: ObjectMeta,
+    pub(super) replicas: Option<i32>,
+    pub(super) template: PodTemplateSpec,
 }
 
 /// Lists the Deployments of the namespace, followed by its StatefulSets.
-async fn workloads(site: &Site) -> Result<Vec<Workload>, Failure> {
+pub(crate) async fn workloads(site: &Site) -> Result<Vec<Workload>, Failure> {
     let failed = format!("cannot list workloads in namespace {}", site.namespace);
     let deployments = site.list::<Deployment>().await.or_fail(&failed)?;
     let sets = site.list::<StatefulSet>().await.or_fail(&failed)?;
 
     let deployments = deployments.into_iter().filter_map(|deployment| {
+        let spec = deployment.spec?;
         Some(Workload {
             kind: "Deployment",
-            name: deployment.metadata.name?,
-            pod: deployment.spec?.template.spec?,
+            metadata: deployment.metadata,
+            replicas: spec.replicas,
+            template: spec.template,
         })
     });
     let sets = sets.into_iter().filter_map(|set| {
-        Some(Workload { kind: "StatefulSet", name: set.metadata.name?, pod: set.spec?.template.spec? })
+        let spec = set.spec?;
+        Some(Workload {
+            kind: "StatefulSet",
+            metadata: set.metadata,
+            replicas: spec.replicas,
+            template: spec.template,
+        })
     });
     Ok(deployments.chain(sets).collect())
 }

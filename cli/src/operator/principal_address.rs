@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kube::ResourceExt as _;
 use tiphys_core::process::options::{HostPort, KeyPair};
 use tiphys_core::security::pki::Certificate;
 use tiphys_principal::options::{Identity, Settings, Transport};
@@ -14,6 +15,9 @@ use super::site::Site;
 use super::{names, write};
 use crate::failure::Failure;
 use crate::output;
+
+/// The annotation in which the chart tells the port that belongs to its value `host`.
+const PORT_ANNOTATION: &str = "tiphys.io/external-port";
 
 /// The address at which agents reach the principal, of which host or port may be unknown. Unknown parts are displayed as `HOST`
 /// and `PORT`.
@@ -60,7 +64,7 @@ impl Address {
     }
 
     /// Chooses host and port. The host is that of the principal's load balancer, unless the certificate lacks it; otherwise it is
-    /// a name from the certificate. The port is that of the load balancer, or else the one on which a principal outside pods
+    /// a name from the certificate. The port is that of the chart or the load balancer, or else the one on which a principal outside pods
     /// listens.
     fn from_facts(
         settings: Option<&Settings>,
@@ -79,7 +83,9 @@ impl Address {
         };
         // Clusters cannot reach the port of a pod directly.
         let direct_port = if is_in_pod { None } else { listen_port.filter(|port| *port != 0) };
-        Self { host, port: balancer_port.or(direct_port) }
+        let declared_port =
+            services.iter().find_map(|service| service.annotations().get(PORT_ANNOTATION)?.parse().ok());
+        Self { host, port: declared_port.or(balancer_port).or(direct_port) }
     }
 
     /// Returns host and port, or `None` if one of them is unknown.

@@ -1,6 +1,5 @@
-//! `agent add`: prepares the control plane for a cluster, and prints the one command that the cluster needs.
+//! `agent add`: prepares the control plane for a cluster, and prints the commands that the cluster needs.
 
-use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
@@ -9,25 +8,25 @@ use k8s_openapi::api::core::v1::Namespace;
 use kube::api::{Api, ObjectMeta, PostParams};
 use serde::Serialize;
 use tiphys_core::process::options::{self, HostPort};
-use tiphys_kube::client::is_conflict;
+use tiphys_kube::client::{Access, is_conflict};
 use tiphys_model::pattern::NamePattern;
 use tiphys_model::{AgentName, Mode};
 
+use super::argocd_core::ArgoCdCore;
 use super::name::{own_secret, shares_namespace};
 use super::token::{ClusterLabels, Terms, check_no_machine, check_ttl};
+use crate::earlier_releases;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::installation::{Installation, Part};
 use crate::operator::principal_address::{Address, principal_address, warn_unless_in_certificate};
+use crate::operator::shell::{self, PUBLISHED_CHART, quoted};
 use crate::operator::{DryRun, Site, Targets, names};
 use crate::output::{self, Output, Table};
 
-/// The address of the agent's Helm chart in a registry. Only the build of a release sets it.
-const PUBLISHED_CHART: Option<&str> = option_env!("TIPHYS_AGENT_CHART");
-const CHART_IN_CHECKOUT: &str = "manifests/helm/tiphys-agent";
 /// The version of this binary, which is also that of its chart and the chart's default image tag.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Add a cluster: print the Helm command that connects it
+/// Add a cluster: print the commands that connect it
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Creates the agent's namespace and a single-use join token at the control plane. The agent's pod joins with the token, so its \
@@ -54,6 +53,9 @@ pub(crate) struct Add {
     /// Helm chart of the agent; by default that of this release, or else the one in a checkout
     #[arg(long, value_name = "CHART")]
     chart: Option<String>,
+    /// Manifests for a cluster without Argo CD, or none; by default those of Argo CD Core in the control plane's version
+    #[arg(long, value_name = "URL|FILE")]
+    argocd_manifests: Option<String>,
     /// How long the token is valid
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = options::duration)]
     ttl: Duration,
@@ -83,6 +85,8 @@ struct Added<'a> {
     server: String,
     /// The command that installs the agent.
     command: String,
+    /// The commands that install Argo CD before that, if the cluster has none. They may be empty.
+    prerequisites: String,
 }
 
 /// Creates a join token and the agent's namespace at the control plane, and prints the Helm command for the cluster.
@@ -95,6 +99,7 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<
         mode,
         server,
         chart,
+        argocd_manifests,
         ttl,
         replace,
         labels,
@@ -134,13 +139,13 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<
     }
 
     let is_published = chart.is_none() && PUBLISHED_CHART.is_some();
-    let image = principal.image.as_deref().map(|image| Image::of(image, is_published));
+    let image = principal.container.as_ref().and_then(|container| container.image.as_deref());
+    let image = image.map(|image| Image::of(image, is_published));
     explain_image(image.as_ref(), &principal.pull_secrets, &namespace);
 
     let install = Install {
         chart: chart.as_deref(),
-        kubeconfig: cluster.kubeconfig.as_deref(),
-        context: cluster.context.as_deref(),
+        cluster: &cluster,
         namespace: &namespace,
         image,
         pull_secrets: &principal.pull_secrets,
@@ -149,6 +154,8 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<
         by_destination: by_destination && mode == Mode::Managed,
         token: &if dry_run { "TOKEN".to_owned() } else { token.to_string() },
     };
+    let core = ArgoCdCore::choose(site, argocd_manifests, &namespace).await;
+    let prerequisites = core.map(|core| core.script(&cluster, &namespace));
     if !answer.output.is_table() {
         let added = Added {
             agent: agent.as_str(),
@@ -157,12 +164,18 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<
             expires: format!("{expires:.0}"),
             server: server.to_string(),
             command: install.command(),
+            prerequisites: prerequisites.unwrap_or_default(),
         };
         return answer.output.print(&added, Table::default);
     }
     let created = if dry_run { "would create" } else { "created" };
     output::say(&format!("{created} a join token for {agent}, valid until {expires:.0}"));
-    output::say("On the cluster, which needs Argo CD, run:\n");
+    if let Some(script) = prerequisites {
+        output::say("Run this against the cluster. It also installs Argo CD, if the cluster has none:\n");
+        output::line(&format!("{script} &&"))?;
+    } else {
+        output::say("On the cluster, which needs Argo CD, run:\n");
+    }
     output::line(&install.command())
 }
 
@@ -239,10 +252,7 @@ async fn create_namespace(site: &Site, agent: &AgentName, dry_run: bool) -> Resu
 struct Install<'a> {
     /// The value of `--chart`. `None` means the published chart of this release, or else the one in a checkout.
     chart: Option<&'a str>,
-    /// The kubeconfig file of the agent's cluster, or `None` to leave the choice to Helm.
-    kubeconfig: Option<&'a Path>,
-    /// The kubeconfig context of the agent's cluster, or `None` to leave the choice to Helm.
-    context: Option<&'a str>,
+    cluster: &'a Access,
     namespace: &'a str,
     /// The principal's image, which the agent gets, too. `None` if that is unknown; the chart's default then applies.
     image: Option<Image<'a>>,
@@ -259,25 +269,13 @@ impl Install<'_> {
     /// Returns the command as text for a POSIX shell, with one option on each line. It can be repeated, and then keeps the other
     /// values of the release. `--reuse-values` would also keep the defaults of the earlier chart, including its image.
     fn command(&self) -> String {
-        let chart = match (self.chart, PUBLISHED_CHART) {
-            (Some(chart), _) => quoted(chart),
-            (None, Some(chart)) => format!("{chart} --version {VERSION}"),
-            (None, None) => CHART_IN_CHECKOUT.to_owned(),
-        };
-        let context =
-            self.context.map(|name| format!("--kube-context {} ", quoted(name))).unwrap_or_default();
+        let chart = self.chart.map_or_else(|| shell::chart("agent", VERSION), quoted);
         let mut lines = vec![
             format!("helm upgrade --install --reset-then-reuse-values tiphys-agent {chart}"),
-            format!("{context}--namespace {}", quoted(self.namespace)),
+            shell::helm_target(self.cluster, self.namespace),
         ];
-        if let Some(file) = self.kubeconfig {
-            lines.push(format!("--kubeconfig {}", quoted(&file.to_string_lossy())));
-        }
-
         let mut set = |flag: &str, key: &str, value: &str| {
-            // Helm would take the text after a comma for another value.
-            let value = value.replace('\\', "\\\\").replace(',', "\\,");
-            lines.push(format!("{flag} {}", quoted(&format!("{key}={value}"))));
+            lines.push(format!("{flag} {}", shell::helm_value(key, value)))
         };
         if let Some(image) = &self.image {
             set("--set-string", "image.repository", image.repository);
@@ -301,20 +299,19 @@ impl Install<'_> {
             set("--set", r"params.agent\.destination-based-mapping", "true");
             set("--set", "rbac.scope", "cluster");
         }
-        set("--set", "resourceProxy.role", "view");
+        set("--set", "resourceProxy.role", self.proxy_role());
         set("--set", "join.token", self.token);
         lines.join(" \\\n  ")
     }
-}
 
-/// Quotes a word for a POSIX shell, if it needs that. `shlex` is less readable: it would also quote each `=`, and double
-/// each backslash.
-fn quoted(word: &str) -> String {
-    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_./:=@".contains(letter);
-    if !word.is_empty() && word.chars().all(is_plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
+    /// Returns the chart's `resourceProxy.role`. The control plane may read everything only where it can deploy anything anyway.
+    fn proxy_role(&self) -> &'static str {
+        let version = self.image.as_ref().map(|image| image.version);
+        let is_old = matches!(version, Some(Version::Tag(tag)) if earlier_releases::lacks_role_read(tag));
+        match self.mode {
+            Mode::Managed if !is_old => "read",
+            Mode::Managed | Mode::Autonomous => "view",
+        }
     }
 }
 
@@ -379,8 +376,7 @@ mod tests {
     fn texts_reach_helm_unchanged() {
         let install = Install {
             chart: Some("my charts/agent"),
-            kubeconfig: Some(Path::new("a b")),
-            context: Some("it's $(prod)"),
+            cluster: &Access { kubeconfig: Some("a b".into()), context: Some("it's $(prod)".to_owned()) },
             namespace: "argocd",
             image: Some(Image::of("a,b=c:1", false)),
             pull_secrets: &["registry".to_owned()],
@@ -395,6 +391,7 @@ mod tests {
             "a b",
             "it's $(prod)",
             r"image.repository=a\,b=c",
+            "resourceProxy.role=read",
             "image.tag=1",
             "image.digest=",
             "imagePullSecrets[0].name=registry",
