@@ -1,6 +1,7 @@
 //! Code shared by operators' commands: choosing clusters, writing Secrets, asking for confirmation.
 
 pub(crate) mod agent_states;
+pub(crate) mod argocd;
 pub(crate) mod authority;
 pub(crate) mod blocklist;
 pub(crate) mod client;
@@ -17,10 +18,12 @@ pub(crate) mod machine;
 pub(crate) mod names;
 pub(crate) mod outside_pods;
 pub(crate) mod principal_address;
+pub(crate) mod probes;
 pub(crate) mod refusal;
 pub(crate) mod runs;
 pub(crate) mod scrape;
 pub(crate) mod selection;
+pub(crate) mod shell;
 mod site;
 pub(crate) mod standby;
 pub(crate) mod status;
@@ -31,7 +34,7 @@ pub(crate) mod write;
 
 pub(crate) use self::client::{ApiClient, with_query};
 pub(crate) use self::confirm::Consent;
-pub(crate) use self::discovery::PrincipalPods;
+pub(crate) use self::discovery::Pods;
 pub(crate) use self::site::Site;
 pub(crate) use self::subcommand::command_with;
 pub(crate) use self::targets::Targets;

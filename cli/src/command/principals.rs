@@ -4,9 +4,10 @@ use jiff::Timestamp;
 use tiphys_admin::principal_lease::{Principal, RUNNING, differences};
 
 use crate::failure::Failure;
+use crate::operator::installation::Part;
 use crate::operator::leases::rows;
 use crate::operator::standby::warn_of_standby;
-use crate::operator::{PrincipalPods, Targets};
+use crate::operator::{Pods, Targets};
 use crate::output::{self, Output};
 
 /// Prints the principals that have a Lease or a pod, and warns if the running ones have different options.
@@ -15,7 +16,7 @@ pub(super) async fn run(Output { output }: Output, targets: &Targets) -> Result<
     warn_of_standby(&site).await;
     let mut rows = rows(&site).await?;
     // Pods only add to the list, so a user who may not list them still sees the Leases.
-    if let Ok(pods) = PrincipalPods::list(&site).await {
+    if let Ok(pods) = Pods::list(&site, Part::Principal).await {
         add_pods(&mut rows, &pods);
     }
     if rows.is_empty() && output.is_table() {
@@ -51,7 +52,7 @@ struct PodRow<'a> {
 
 /// Corrects the `rows`, which come from Leases, with the pods that exist: it drops the Leases of replaced pods, marks the rows
 /// of pods that do not run, and adds a row for each pod without a Lease. It also prints why pods do not run.
-fn add_pods(rows: &mut Vec<Principal>, pods: &PrincipalPods) {
+fn add_pods(rows: &mut Vec<Principal>, pods: &Pods) {
     let running =
         pods.running.iter().map(|pod| PodRow { name: &pod.name, started: pod.started, state: RUNNING });
     let stuck = pods.stuck.iter().map(|pod| PodRow { name: &pod.pod, started: None, state: "not-running" });

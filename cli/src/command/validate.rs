@@ -3,9 +3,12 @@
 //! `gather` first reads everything from the clusters; then pure functions check it.
 
 mod admission;
+mod argocd_components;
 mod argocd_settings;
+mod bundle;
 pub(super) mod check;
 mod clusters;
+mod connections;
 mod control;
 mod controller;
 mod edge;
@@ -14,11 +17,14 @@ mod gather;
 mod material;
 mod options;
 pub(super) mod permissions;
+mod remedy;
 mod snapshot;
 #[cfg(test)]
 mod tests;
 mod versions;
 mod without_git;
+
+use std::path::PathBuf;
 
 use clap::{ArgAction, Args, Subcommand};
 use jiff::Timestamp;
@@ -26,11 +32,12 @@ use serde::Serialize;
 use tiphys_core::process::clock;
 use tiphys_net::transport::bus::BusOptions;
 
+use self::bundle::Bundle;
 use self::finding::{Finding, Severity};
-use self::snapshot::{ControlPlane, Edge};
+use self::snapshot::{ControlPlane, Edge, Facts};
 use crate::failure::Failure;
-use crate::operator::Targets;
-use crate::operator::installation::OwnOptions;
+use crate::operator::installation::{OwnOptions, Part};
+use crate::operator::{Site, Targets};
 use crate::output::{self, Format, counted, visible};
 
 #[derive(Debug, Subcommand)]
@@ -64,6 +71,9 @@ pub(super) struct Options {
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
     output: Format,
+    /// Also write a support bundle: a .tar.gz with findings, settings, states and logs, but no value of a Secret
+    #[arg(long, value_name = "FILE")]
+    bundle: Option<PathBuf>,
     #[command(flatten)]
     own: OwnOptions,
 }
@@ -83,7 +93,8 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
         Verb::Principal(options) => {
             output::say(&format!("checking {}", control_site.server));
             let control = gather::control_plane(&control_site, &options.own).await?;
-            report(&judge(&control, None, clock::now()), options.output)
+            let sides = [(&control_site, Part::Principal, &control.facts)];
+            finish(&judge(&control, None, clock::now()), &sides, &options).await
         }
         Verb::Agent { options, no_dial, bus } => {
             let edge_site = targets.agent_cluster().await?;
@@ -91,9 +102,31 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             let control = gather::control_plane(&control_site, &OwnOptions::default()).await?;
             let dial = if no_dial { None } else { Some(&bus) };
             let edge = gather::edge(&edge_site, &options.own, dial).await?;
-            report(&judge(&control, Some(&edge), clock::now()), options.output)
+            let sides =
+                [(&control_site, Part::Principal, &control.facts), (&edge_site, Part::Agent, &edge.facts)];
+            finish(&judge(&control, Some(&edge), clock::now()), &sides, &options).await
         }
     }
+}
+
+/// Writes the support bundle of these sides, if one is wanted, and reports the findings.
+async fn finish(
+    findings: &[Finding],
+    sides: &[(&Site, Part, &Facts)],
+    options: &Options,
+) -> Result<(), Failure> {
+    if let Some(path) = &options.bundle {
+        let mut bundle = Bundle::default();
+        bundle.add(
+            "findings",
+            &serde_json::json!({"version": env!("CARGO_PKG_VERSION"), "findings": findings}),
+        );
+        for (site, part, facts) in sides {
+            bundle.add_side(site, *part, facts).await;
+        }
+        bundle.write(path)?;
+    }
+    report(findings, options.output)
 }
 
 /// Runs all checks of the control plane, and those of an agent's cluster if `edge` is given. Returns their findings with the

@@ -15,6 +15,7 @@ use super::admin::{self, Ports};
 use super::{Server, start};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::command_with;
+use crate::operator::probes::Services;
 use crate::runtime;
 
 pub(crate) fn command(program: &str) -> Command {
@@ -112,11 +113,12 @@ async fn run_agent(
 
     tracing::info!(principal = %settings.server, namespace = settings.namespace, mode = %settings.mode, "agent starts");
     let traces = config.traces.clone();
+    let probes = Services { redis: config.redis.clone(), repo_server: None }.page();
     let agent = Agent::new(config, link);
     let handle = agent.handle();
     let pages = health_pages(handle.health(), handle.readiness(), levels);
     let commands = pages::protect(handle.pages(), admin::trusted_clients());
-    let metrics = pages::metrics(registry).merge(commands);
+    let metrics = pages::metrics(registry).merge(commands).merge(probes);
     let working = Box::pin(agent.run(stop.clone()));
     let running = async {
         tokio::select! {

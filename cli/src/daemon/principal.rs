@@ -25,6 +25,7 @@ use super::{Server, start};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::command_with;
 use crate::operator::outside_pods::Record;
+use crate::operator::probes::Services;
 use crate::runtime;
 
 pub(crate) fn command(program: &str) -> Command {
@@ -182,6 +183,13 @@ async fn serve_folder(
     }
 }
 
+/// Returns the pages of the metrics port that need no login.
+fn open_pages(config: &ControlPlaneConfig) -> Router {
+    let redis = config.cluster_view.as_ref().map(|view| view.redis.clone());
+    let repo_server = config.repo_server.as_ref().map(|server| server.dial.clone());
+    pages::metrics(config.registry.clone()).merge(Services { redis, repo_server }.page())
+}
+
 /// The process that runs a principal, with its ports for metrics and health checks.
 pub(crate) struct Process<'a> {
     pub(crate) ports: Ports,
@@ -213,11 +221,12 @@ impl Process<'_> {
         let namespace = namespace.clone();
         let registry = registry.clone();
         let traces = config.traces.clone();
+        let open_pages = open_pages(&config.control_plane);
         let bound = tiphys_principal::bind(config).await?;
         tracing::info!(address = %bound.address(), namespace, "principal listens");
 
         let readiness = bound.handle().readiness();
-        let metrics = pages::metrics(registry.clone()).merge(bound.handle().operator_api(self.trusted));
+        let metrics = open_pages.merge(bound.handle().operator_api(self.trusted));
         self.serving.send_replace(Some(Serving { handle: bound.handle(), registry }));
         // This large future is boxed, because the copies in each wrapper would overflow the stack of a worker thread.
         let work = Box::pin(bound.run(self.stop.clone()));
@@ -232,12 +241,12 @@ impl Process<'_> {
     /// Waits until the site of this principal is the active one, or the process stops. Meanwhile it copies the resources of the
     /// other site.
     async fn stand_by(&self, config: &Config) -> Result<(), Error> {
-        let ControlPlaneConfig { client, namespace, registry, .. } = &config.control_plane;
+        let ControlPlaneConfig { client, namespace, .. } = &config.control_plane;
         let serving = Readiness::new();
         let readiness = Readiness::new();
         let _standby = serving.condition("site", ON_STANDBY);
         let operator_api = tiphys_principal::standby_operator_api(config, self.trusted);
-        let metrics = pages::metrics(registry.clone()).merge(operator_api);
+        let metrics = open_pages(&config.control_plane).merge(operator_api);
         let work = Box::pin(tiphys_principal::stand_by(config, &readiness, &self.stop));
         let serve = |metrics| self.with_admin_pages_and_healthz(&serving, metrics, &readiness, work);
         self.with_recorded_address(client.clone(), namespace, metrics, serve).await

@@ -72,6 +72,7 @@ impl InProcess {
             client: control.client.clone(),
             namespace: NAMESPACE.to_owned(),
             server: url,
+            access: Default::default(),
             config: Arc::new(server.clone()),
         };
         let settings = Installation::outside_pods("the demo".to_owned(), &options).principal_settings(&site);
@@ -120,6 +121,7 @@ impl InProcess {
             api_server: cluster.api_server.clone(),
             policy,
             read_only: false,
+            denies_secrets: false,
             impersonate: false,
         };
         let dial = DialOptions::new(addresses.agents.ip().to_string(), addresses.agents.port(), Some(tls));

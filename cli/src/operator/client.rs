@@ -39,6 +39,7 @@ pub(crate) use self::retry::Retry;
 use self::server::Server;
 pub(crate) use self::server::whole;
 pub(crate) use self::web_port::Route;
+use super::installation::Part;
 use super::site::Site;
 use super::targets::Targets;
 use crate::failure::{Failure, OrFail as _};
@@ -97,6 +98,12 @@ impl ApiClient {
             control_plane: Some(Box::new(site.clone())),
             ..Self::new(PortKind::Metrics, servers)
         })
+    }
+
+    /// Returns a client for the metrics port of each running principal or agent that is not being replaced.
+    pub(crate) async fn of_each(site: &Site, part: Part) -> Result<Vec<Self>, Failure> {
+        let servers = metrics_port::of_staying(site, part).await?;
+        Ok(servers.into_iter().map(|server| Self::new(PortKind::Metrics, Servers::one(server))).collect())
     }
 
     /// Makes a client for the one principal whose metrics are at `url`, the value of `--metrics-url`.

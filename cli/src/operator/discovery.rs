@@ -14,38 +14,39 @@ use crate::output;
 
 /// Returns the pods of the principals, and the addresses of the principals that run outside pods. Both may be empty. It fails
 /// only if the pods cannot be listed and no principal is found outside pods.
-pub(super) async fn find(site: &Site) -> Result<(PrincipalPods, Vec<Address>), Failure> {
-    match tokio::join!(PrincipalPods::list(site), outside_pods::find(site)) {
+pub(super) async fn find(site: &Site) -> Result<(Pods, Vec<Address>), Failure> {
+    match tokio::join!(Pods::list(site, Part::Principal), outside_pods::find(site)) {
         // An embedded control plane has no pods.
-        (Err(_), outside_pods) if !outside_pods.is_empty() => Ok((PrincipalPods::default(), outside_pods)),
+        (Err(_), outside_pods) if !outside_pods.is_empty() => Ok((Pods::default(), outside_pods)),
         (pods, outside_pods) => Ok((pods?, outside_pods)),
     }
 }
 
-/// A running pod of a principal.
-pub(crate) struct PrincipalPod {
+/// A running pod of a principal or an agent.
+pub(crate) struct RunningPod {
     pub(crate) name: String,
     pub(crate) started: Option<Timestamp>,
+    pub(super) is_terminating: bool,
     container: Container,
     arguments: Vec<String>,
 }
 
-/// The pods of the principals in a namespace.
+/// The pods of the principals, or of the agent, in a namespace.
 #[derive(Default)]
-pub(crate) struct PrincipalPods {
-    pub(crate) running: Vec<PrincipalPod>,
+pub(crate) struct Pods {
+    pub(crate) running: Vec<RunningPod>,
     /// The pods that should run and do not. Pods that have ended are left out, because Kubernetes has replaced them.
     pub(crate) stuck: Vec<NotRunning>,
 }
 
-impl PrincipalPods {
-    /// Lists the pods in the namespace that have a principal's container, and sorts them into running and stuck ones.
-    pub(crate) async fn list(site: &Site) -> Result<Self, Failure> {
+impl Pods {
+    /// Lists the pods in the namespace that have a container of `part`, and sorts them into running and stuck ones.
+    pub(crate) async fn list(site: &Site, part: Part) -> Result<Self, Failure> {
         let listed = site.list::<Pod>().await;
         let mut pods = Self::default();
         for pod in listed.or_fail(format!("cannot list pods in namespace {}", site.namespace))? {
             let Some(spec) = &pod.spec else { continue };
-            let Some((container, arguments)) = container_of(spec, Part::Principal) else { continue };
+            let Some((container, arguments)) = container_of(spec, part) else { continue };
 
             if let Some(not_running) = NotRunning::of_container(&pod, &container.name) {
                 let is_deleted = pod.metadata.deletion_timestamp.is_some();
@@ -56,9 +57,10 @@ impl PrincipalPods {
             }
 
             let start_time = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
-            pods.running.push(PrincipalPod {
+            pods.running.push(RunningPod {
                 name: pod.name_any(),
                 started: start_time.map(|time| time.0),
+                is_terminating: pod.metadata.deletion_timestamp.is_some(),
                 container: container.clone(),
                 arguments,
             });
@@ -88,8 +90,8 @@ impl PrincipalPods {
     }
 }
 
-impl PrincipalPod {
-    /// Returns the number of one of the principal's ports. It is taken from the first of these that has one: the argument
+impl RunningPod {
+    /// Returns the number of one of the process' ports. It is taken from the first of these that has one: the argument
     /// `--flag`, the environment variable `variable`, and the container's port that is called `name`.
     pub(super) async fn port(&self, site: &Site, flag: &str, variable: &str, name: &str) -> Option<u16> {
         if let Some(port) = self.port_of_flag(flag) {

@@ -11,6 +11,7 @@ use kube::{Api, Client, Config, Resource};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tiphys_core::process::options::HostPort;
+use tiphys_kube::client::Access;
 use tiphys_kube::lists::list_fields;
 use tiphys_kube::self_review;
 
@@ -26,6 +27,8 @@ pub(crate) struct Site {
     pub(crate) server: String,
     /// The configuration of `client`. Its token is also sent to principals.
     pub(crate) config: Arc<Config>,
+    /// The kubeconfig and the context that the user has chosen, for the commands in remedies.
+    pub(crate) access: Access,
 }
 
 impl Site {
@@ -52,7 +55,13 @@ impl Site {
     #[cfg(test)]
     pub(crate) fn new(client: Client, namespace: &str, server: &str) -> Self {
         let config = Config::new(Uri::from_static("http://localhost"));
-        Self { client, namespace: namespace.to_owned(), server: server.to_owned(), config: Arc::new(config) }
+        Self {
+            client,
+            namespace: namespace.to_owned(),
+            server: server.to_owned(),
+            config: Arc::new(config),
+            access: Access::default(),
+        }
     }
 
     /// Returns true if RBAC lets the user create ConfigMaps in the namespace, and so write records such as the fleet's log

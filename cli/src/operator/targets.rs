@@ -275,6 +275,6 @@ impl Targets {
         let config = client::cli_config(&access).await.map_err(failed)?;
         let server = config.cluster_url.to_string();
         let client = client::client(&config).map_err(failed)?;
-        Ok(Site { client, namespace, server, config: Arc::new(config) })
+        Ok(Site { client, namespace, server, config: Arc::new(config), access })
     }
 }

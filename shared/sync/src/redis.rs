@@ -79,6 +79,19 @@ pub enum Error {
     Refused(#[from] redis::RedisError),
 }
 
+impl Error {
+    /// Returns true if the password is wrong, missing or unreadable.
+    pub fn is_about_login(&self) -> bool {
+        match self {
+            Self::Login { .. } => true,
+            Self::Refused(error) => {
+                error.kind() == redis::ErrorKind::AuthenticationFailed || error.code() == Some("NOAUTH")
+            }
+            Self::Connect(_) | Self::TimedOut(_) => false,
+        }
+    }
+}
+
 /// Everything that is needed to connect to Redis: an [`Access`] whose CA has been read.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -139,6 +152,12 @@ impl Config {
             other => other?,
         };
         Ok((username, read("auth").await?.into()))
+    }
+
+    /// Checks on a new connection that Redis accepts the login, and answers.
+    pub async fn ping(&self) -> Result<(), Error> {
+        let mut connection = timeout(CONNECT_TIMEOUT, self.connect()).await??;
+        Ok(redis::cmd("PING").exec_async(&mut connection.commands).await?)
     }
 
     /// Connects without sending anything, not even the login.

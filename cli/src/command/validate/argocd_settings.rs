@@ -4,6 +4,7 @@
 
 use tiphys_model::argocd::{SETTINGS, annotation};
 use tiphys_model::text::joined;
+use tiphys_model::value::go_duration;
 use tiphys_rules::sync::merge;
 
 use super::check::Check;
@@ -29,8 +30,8 @@ enum Effect {
 
 /// The keys of `argocd-cm` that are compared. An entry that ends with a dot stands for all keys that begin with it.
 const COMPARED: [(&str, Effect); 9] = [
-    ("application.instanceLabelKey", Effect::Deploying),
-    ("application.resourceTrackingMethod", Effect::Deploying),
+    (LABEL_KEY, Effect::Deploying),
+    (TRACKING_METHOD, Effect::Deploying),
     ("application.sync.", Effect::Deploying),
     ("helm.", Effect::Rendering),
     ("installationID", Effect::Deploying),
@@ -39,6 +40,36 @@ const COMPARED: [(&str, Effect); 9] = [
     ("resource.", Effect::Deploying),
     ("timeout.", Effect::Deploying),
 ];
+
+const LABEL_KEY: &str = "application.instanceLabelKey";
+const TRACKING_METHOD: &str = "application.resourceTrackingMethod";
+/// Argo CD's defaults of the keys that its Helm chart or its operator always write.
+const DEFAULTS: [(&str, &str); 6] = [
+    (LABEL_KEY, "app.kubernetes.io/instance"),
+    (TRACKING_METHOD, "annotation"),
+    ("application.sync.impersonation.enabled", "false"),
+    ("timeout.hard.reconciliation", "0s"),
+    ("timeout.reconciliation", "2m"),
+    ("timeout.reconciliation.jitter", "1m"),
+];
+
+pub(super) fn is_compared(key: &str) -> bool {
+    effect_of(key).is_some()
+}
+
+fn value_or_default<'a>(side: &'a Facts, key: &str) -> &'a str {
+    let default = DEFAULTS.into_iter().find(|(known, _)| *known == key).map(|(_, value)| value);
+    side.config_entry(SETTINGS, key).filter(|value| !value.is_empty()).or(default).unwrap_or_default()
+}
+
+/// Returns true if a key has the same effect on both sides, however it is written.
+fn means_the_same(key: &str, sides: [&Facts; 2]) -> bool {
+    if key == LABEL_KEY && sides.iter().all(|side| value_or_default(side, TRACKING_METHOD) == "annotation") {
+        return true;
+    }
+    let [one, other] = sides.map(|side| value_or_default(side, key));
+    one == other || go_duration(one).is_ok_and(|duration| go_duration(other).ok() == Some(duration))
+}
 
 fn effect_of(key: &str) -> Option<Effect> {
     let is_match = |entry: &str| key == entry || (entry.ends_with('.') && key.starts_with(entry));
@@ -55,7 +86,7 @@ fn ineffective_keys<'a>(unread: &'a Facts, read: &Facts, effects: &[Effect]) -> 
     let mut keys = Vec::new();
     for (key, value) in unread.config_map(SETTINGS).into_iter().flatten() {
         let is_compared = effect_of(key).is_some_and(|effect| effects.contains(&effect));
-        if is_compared && read.config_entry(SETTINGS, key) != Some(value) {
+        if is_compared && !value.is_empty() && !means_the_same(key, [unread, read]) {
             keys.push(key.as_str());
         }
     }

@@ -124,10 +124,16 @@ pub(in crate::command) enum Check {
     RolloutProjects,
     /// Deletions are waiting for confirmation.
     DeletionsHeld,
-    /// Argo CD's `application.namespaces` excludes the namespaces of Applications.
+    /// Argo CD's server does not show the namespace of an agent's Applications.
     ArgocdNamespaces,
-    /// Argo CD's `redis.server` does not point to the Redis proxy.
+    /// Argo CD's server does not use the Redis proxy.
     RedisServer,
+    /// The running principal or agent cannot use Argo CD's Redis, because of its address, its password or a NetworkPolicy.
+    RedisUnreachable,
+    /// The running principal cannot connect to Argo CD's repo-server.
+    RepoServerUnreachable,
+    /// Argo CD's controller exports labels of Applications or clusters as metrics, and the principal does not.
+    MetricLabels,
     /// The control plane's application controller is too old to skip the agents' clusters, and handles their Applications.
     ApplicationController,
     /// A setting in `argocd-cm` has no effect, because only the control plane has it.

@@ -194,8 +194,8 @@ fn remedy_without_config(secret: &Secret, agent: &str) -> String {
             .to_owned();
     }
     format!(
-        "the principal adds it only if the Secret's name, label and server are for the same agent. The label says {agent}, \
-         which needs the name cluster-{agent}, and agentName={agent} in the server; correct the Secret where it is declared"
+        "the principal adds it only if the Secret's label and server are for the same agent. The label says {agent}, \
+         which needs agentName={agent} in the server; correct the Secret where it is declared"
     )
 }
 

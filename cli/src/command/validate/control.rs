@@ -20,8 +20,10 @@ use super::material::{
     SecretRemedies, Trust, check_ca, check_ca_key, check_key_pair, check_not_blocked, check_signing_key,
     check_trusted,
 };
-use super::snapshot::{ControlPlane, PARAMS, is_repository};
-use super::{admission, clusters, controller, versions, without_git};
+use super::snapshot::{ControlPlane, NAMESPACES, is_repository};
+use super::{admission, argocd_components, clusters, connections, controller, remedy, versions, without_git};
+use crate::operator::argocd::{CONTROLLER, SERVER};
+use crate::operator::installation::Part;
 use crate::operator::names;
 
 const CA: SecretRemedies = SecretRemedies {
@@ -51,7 +53,8 @@ pub(super) fn check(control: &ControlPlane, now: Timestamp) -> Vec<Finding> {
     clusters::check(&mut findings, control, ca.as_deref());
     check_blocklist(&mut findings);
     admission::check(&mut findings, control);
-    check_argo_cd(&mut findings, control);
+    argocd_components::check(&mut findings, control);
+    connections::check(&mut findings, Part::Principal);
     check_agents(&mut findings, control);
     check_denials(&mut findings);
     check_own_namespace(&mut findings, control);
@@ -222,39 +225,12 @@ fn check_blocklist(findings: &mut Findings<'_>) {
     }
 }
 
-/// Warns if the control plane has Argo CD without its server or repo-server. If the principal's Redis proxy is on, it also warns
-/// unless Argo CD uses it.
-fn check_argo_cd(findings: &mut Findings<'_>, control: &ControlPlane) {
-    let facts = &control.facts;
-    let namespace = &facts.namespace;
-    // The components are unknown if the workloads could not be read.
-    let components = facts.components.as_ref();
-    for needed in ["server", "repo-server"] {
-        if components.is_some_and(|all| !all.is_empty() && !all.contains_key(needed)) {
-            findings.warn(
-                Check::ComponentMissing,
-                format!("Argo CD's {needed} does not run in namespace {namespace}"),
-                "install it there, or give its namespace with --principal-namespace",
-            );
-        }
-    }
-    let server = facts.config_entry(PARAMS, "redis.server").unwrap_or_default();
-    if control.options.redis_proxy && facts.config_maps.is_some() && !server.contains("redis-proxy") {
-        let is = if server.is_empty() { "not set" } else { server };
-        findings.warn(
-            Check::RedisServer,
-            format!("Argo CD reads only its own Redis (redis.server in {PARAMS} is {is}), so the resource trees of agents' Applications stay empty"),
-            "set redis.server: argocd-agent-redis-proxy:6379 there and restart Argo CD's server",
-        );
-    }
-}
-
 /// Checks for each registered agent that it gets an AppProject and, unless agents are mapped by destination, that its namespace
 /// exists, is served by the principal, and is shown by Argo CD.
 fn check_agents(findings: &mut Findings<'_>, control: &ControlPlane) {
     let mapping = control.mapping();
     let projects = control.facts.projects.as_deref().unwrap_or_default();
-    let shown = control.facts.config_entry(PARAMS, "application.namespaces").unwrap_or_default();
+    let shown = control.facts.values_of(control.facts.container(SERVER), NAMESPACES).join(",");
     let shown: Vec<NamePattern> =
         shown.split(',').filter_map(|text| NamePattern::new(text.trim()).ok()).collect();
     for agent in control.agents() {
@@ -266,7 +242,7 @@ fn check_agents(findings: &mut Findings<'_>, control: &ControlPlane) {
 }
 
 /// Checks that the namespace of the agent `name` exists, unless the principal creates namespaces, and that the principal serves
-/// it. It also warns unless one of the patterns `shown`, from Argo CD's `application.namespaces`, matches it.
+/// it. It also warns unless one of the patterns `shown`, from the options of Argo CD's server, matches it.
 fn check_agent_namespace(
     findings: &mut Findings<'_>,
     control: &ControlPlane,
@@ -289,10 +265,13 @@ fn check_agent_namespace(
         );
     }
     if facts.config_maps.is_some() && !shown.iter().any(|pattern| pattern.matches(name)) {
+        // The flag replaces the server's variable, so it has to repeat the namespaces that are shown now.
+        let mut namespaces = facts.values_of(facts.container(SERVER), NAMESPACES);
+        namespaces.push(name);
         findings.warn(
             Check::ArgocdNamespaces,
-            format!("Argo CD's server does not show Applications in namespace {name}: application.namespaces in {PARAMS} does not match it"),
-            format!("set application.namespaces there to a list with {name} or *, and restart Argo CD's server"),
+            format!("Argo CD's server does not show Applications in namespace {name}"),
+            remedy::server_argument(facts, &format!("{}={}", NAMESPACES.flag, namespaces.join(","))),
         );
     }
 }
@@ -367,7 +346,8 @@ fn check_own_namespace(findings: &mut Findings<'_>, control: &ControlPlane) {
     let mapping = control.mapping();
     let is_deployed_here = |application: &Object| {
         let destination = Application::of(application).spec().destination();
-        facts.controller.is_some() && mapping.clusters.resolve(destination.json()) == Destination::Other
+        facts.component(CONTROLLER).is_some()
+            && mapping.clusters.resolve(destination.json()) == Destination::Other
     };
     let applications = facts.applications.iter().flatten();
     let in_own_namespace = applications.filter(|application| application.namespace() == facts.namespace);

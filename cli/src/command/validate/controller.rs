@@ -14,11 +14,10 @@ use tiphys_principal::routing::{Destination, Rule};
 
 use super::check::Check;
 use super::finding::{Affected, Findings};
-use super::snapshot::{ControlPlane, Facts, is_cluster};
+use super::snapshot::{ControlPlane, Facts, NAMESPACES, is_cluster};
 use super::versions::version_of;
+use crate::operator::argocd::CONTROLLER;
 
-const NAMESPACES_FLAG: &str = "--application-namespaces";
-const NAMESPACES_VARIABLE: &str = "ARGOCD_APPLICATION_NAMESPACES";
 /// The first version of Argo CD that obeys `skip-reconcile` on a cluster Secret.
 const SKIPS_CLUSTERS_SINCE: MinorVersion = MinorVersion { major: 3, minor: 4 };
 
@@ -48,7 +47,7 @@ struct Controller<'a> {
 
 impl<'a> Controller<'a> {
     fn new(facts: &'a Facts, container: &Container) -> Self {
-        let namespaces = namespace_lists(facts, container).join(",");
+        let namespaces = facts.values_of(Some(container), NAMESPACES).join(",");
         let patterns = namespaces.split(',').filter_map(|text| NamePattern::new(text.trim()).ok());
         let version = version_of(container);
         Self {
@@ -96,7 +95,7 @@ impl<'a> Controller<'a> {
 /// Applications with the principal's condition are reported.
 pub(super) fn check(findings: &mut Findings<'_>, control: &ControlPlane) {
     let facts = &control.facts;
-    let controller = facts.controller.as_ref().map(|container| Controller::new(facts, container));
+    let controller = facts.container(CONTROLLER).map(|container| Controller::new(facts, container));
     let runs_in_pods = facts.components.as_ref().is_some_and(|all| !all.is_empty());
 
     let mut handled: BTreeMap<Cause, Affected> = BTreeMap::new();
@@ -121,7 +120,8 @@ fn report(findings: &mut Findings<'_>, cause: Cause, Affected { count, example }
     let handled = format!(
         "the control plane's application controller also handles {count} Applications of agents, for example {example}"
     );
-    let separate = format!("keep them in namespaces that the controller's {NAMESPACES_FLAG} does not match");
+    let separate =
+        format!("keep them in namespaces that the controller's {} does not match", NAMESPACES.flag);
     match cause {
         Cause::DirectCluster => findings.error(
             Check::ApplicationsOfTwo,
@@ -175,32 +175,4 @@ fn clusters_by_destination(facts: &Facts) -> BTreeMap<&str, &Secret> {
         }
     }
     clusters
-}
-
-/// Returns the comma-separated lists of namespaces that the controller reads besides its own: the values of its flag, or else
-/// that of its variable.
-fn namespace_lists<'a>(facts: &'a Facts, container: &'a Container) -> Vec<&'a str> {
-    let mut lists = Vec::new();
-    let mut words = container.command.iter().chain(&container.args).flatten();
-    while let Some(word) = words.next() {
-        match word.split_once('=') {
-            Some((NAMESPACES_FLAG, list)) => lists.push(list),
-            None if word == NAMESPACES_FLAG => lists.extend(words.next().map(String::as_str)),
-            Some(_) | None => {}
-        }
-    }
-    if lists.is_empty() {
-        lists.extend(namespaces_variable(facts, container));
-    }
-    lists
-}
-
-/// Returns the value of the variable for namespaces, which is given in place or by a key of a ConfigMap. Of several entries
-/// with its name, the last one counts.
-fn namespaces_variable<'a>(facts: &'a Facts, container: &'a Container) -> Option<&'a str> {
-    let variable = container.env.as_ref()?.iter().rfind(|variable| variable.name == NAMESPACES_VARIABLE)?;
-    match variable.value_from.as_ref().and_then(|source| source.config_map_key_ref.as_ref()) {
-        Some(reference) => facts.config_entry(&reference.name, &reference.key),
-        None => variable.value.as_deref(),
-    }
 }

@@ -18,7 +18,9 @@ use super::finding::{Finding, Findings};
 use super::material::{SecretRemedies, Trust, check_ca, check_key_pair, check_not_blocked, check_trusted};
 use super::options::agent_secrets;
 use super::snapshot::{ControlPlane, Edge};
-use super::without_git;
+use super::{connections, without_git};
+use crate::operator::argocd::{CONTROLLER, SERVER};
+use crate::operator::installation::Part;
 use crate::output::counted;
 
 const CERTIFICATE: SecretRemedies =
@@ -38,6 +40,7 @@ pub(super) fn check(edge: &Edge, control: &ControlPlane, now: Timestamp) -> Vec<
         return findings.all;
     }
     check_components(&mut findings);
+    connections::check(&mut findings, Part::Agent);
 
     let Some(options) = &edge.options else { return findings.all };
     if let Some(problem) = &edge.unreachable {
@@ -74,7 +77,7 @@ fn check_components(findings: &mut Findings<'_>) {
     let namespace = &findings.facts.namespace;
     // The components are unknown if the workloads could not be read.
     let components = findings.facts.components.as_ref();
-    if components.is_some_and(|all| !all.contains_key("application-controller")) {
+    if components.is_some_and(|all| !all.contains_key(CONTROLLER)) {
         findings.error(
             Check::ComponentMissing,
             format!(
@@ -83,7 +86,7 @@ fn check_components(findings: &mut Findings<'_>) {
             "install it there, or give its namespace with --agent-namespace",
         );
     }
-    if let Some(name) = components.and_then(|all| all.get("server")) {
+    if let Some(name) = findings.facts.component(SERVER).map(|server| &server.workload) {
         let what = format!(
             "Argo CD's server ({name}) runs on the agent's cluster, where edits are reverted in managed mode"
         );

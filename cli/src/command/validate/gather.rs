@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::Duration;
 
+use futures::future::join_all;
 use jiff::Timestamp;
-use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
-use k8s_openapi::api::core::v1::{Container, Namespace, Pod, PodSpec, ServiceAccount};
+use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::core::v1::{Namespace, Pod, PodSpec, Service, ServiceAccount};
 use kube::api::ListParams;
-use kube::core::{ApiResource, NamespaceResourceScope, Request};
+use kube::core::{NamespaceResourceScope, Request};
 use kube::{Api, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 use tiphys_agent::addons::commands::RunnerAddress;
@@ -30,11 +31,12 @@ use tiphys_principal::options as principal_options;
 use tiphys_principal::routing::restrict;
 use tiphys_rules::rollouts::ROLLOUTS;
 
-use super::snapshot::{ControlPlane, Edge, Facts, PrincipalOptions};
+use super::snapshot::{ControlPlane, Edge, Facts};
 use super::{options, permissions};
 use crate::failure::{Failure, error_chain};
-use crate::operator::Site;
-use crate::operator::installation::{Installation, OwnOptions, Part, container_of};
+use crate::operator::installation::{Installation, OwnOptions, Part, container_of, workloads};
+use crate::operator::probes::{self, Probe};
+use crate::operator::{ApiClient, Site, argocd};
 
 /// How long the test connection to the principal may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,7 +55,7 @@ pub(super) async fn control_plane(site: &Site, own: &OwnOptions) -> Result<Contr
     let (installation, settings) = installation(site, Part::Principal, own, validate, &mut facts).await;
     let options = match &settings {
         Some(settings) => options::principal(settings),
-        None if facts.is_deployed == Some(true) => unvalidated_options(site, &installation),
+        None if facts.is_deployed == Some(true) => options::unvalidated(&facts.options),
         None => options::unknown(),
     };
 
@@ -71,14 +73,6 @@ pub(super) async fn control_plane(site: &Site, own: &OwnOptions) -> Result<Contr
     }
     permissions::check(site, &installation, needs, &mut control.facts).await;
     Ok(control)
-}
-
-/// Returns the options to assume for a principal that was found, but whose options were not accepted.
-fn unvalidated_options(site: &Site, principal: &Installation) -> PrincipalOptions {
-    match principal.load(Part::Principal, site, |_: principal_options::Options| Ok(())) {
-        Ok(loaded) => options::unvalidated(&loaded.settings),
-        Err(_) => options::unknown(),
-    }
 }
 
 /// Reads an agent's cluster, and skips the objects that the user may not read. With `dial`, it also makes a test
@@ -159,6 +153,14 @@ async fn installation<T: clap::Args, S>(
             None
         }
     };
+    // Without the checks, this also succeeds for options that name files in the pod.
+    if let Ok(loaded) = installation.load(part, site, |_: T| Ok(())) {
+        facts.options = loaded.settings;
+    }
+    facts.installation = installation.clone();
+    if installation.workload.is_some() {
+        add_probes(site, part, facts).await;
+    }
     (installation, settings)
 }
 
@@ -217,14 +219,15 @@ async fn facts(site: &Site) -> Result<Facts, Failure> {
     let what = format!("the AppProjects of namespace {namespace}");
     let projects = list_custom(&what, &projects, &mut unseen).await?;
 
-    let components = components(site, &mut unseen).await?;
-    let container_named = |name: &str| {
-        let component = components.iter().flatten().find(|component| component.name == name)?;
-        component.container.clone()
+    let components = match workloads(site).await {
+        Ok(workloads) => Some(argocd::components(&workloads)),
+        Err(failure) => {
+            unseen.push(Problem::new(failure.what(), NEEDS_PERMISSION));
+            None
+        }
     };
-    let controller = container_named("application-controller");
-    let repo_server = container_named("repo-server");
-    let name_and_workload = |component: Component| (component.name, component.workload);
+    // Services only sharpen the remedies, so a refusal is no finding.
+    let services = list_in_namespace::<Service>(site, "Services", &mut Vec::new()).await?;
 
     let settings = config_maps.as_ref().and_then(|maps| maps.get(SETTINGS));
     let mut facts = Facts {
@@ -234,9 +237,9 @@ async fn facts(site: &Site) -> Result<Facts, Failure> {
         projects: projects.map(|projects| restrict(projects, settings)),
         config_maps,
         applications,
-        components: components.map(|all| all.into_iter().map(name_and_workload).collect()),
-        controller,
-        repo_server,
+        components,
+        services: services.iter().flatten().flat_map(addresses).collect(),
+        access: site.access.clone(),
         kubernetes: kubernetes_version(site).await,
         clock: clocks(site).await,
         unseen,
@@ -283,28 +286,32 @@ fn by_name<K: Resource>(all: Vec<K>) -> BTreeMap<String, K> {
     all.into_iter().map(|object| (object.name_any(), object)).collect()
 }
 
-/// A component of Argo CD that is not scaled to 0.
-struct Component {
-    /// The name of the component, such as `server`.
-    name: String,
-    /// The workload as KIND/NAME, such as `deployment/argocd-server`.
-    workload: String,
-    /// The first container of its pods, or `None` if that cannot be read.
-    container: Option<Container>,
+/// Returns NAME:PORT for each port of a Service.
+fn addresses(service: &Service) -> impl Iterator<Item = String> {
+    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    ports.map(|port| format!("{}:{}", service.name_any(), port.port))
 }
 
-/// Returns the running components of Argo CD in the site's namespace, or `None` if the user may not list the workloads.
-async fn components(site: &Site, unseen: &mut Vec<Problem>) -> Result<Option<Vec<Component>>, Failure> {
-    let mut list = async |resource: ApiResource| {
-        let api = Api::<Object>::namespaced_with(site.client.clone(), &site.namespace, &resource);
-        list_built_in(&format!("the {}s of namespace {}", resource.kind, site.namespace), &api, unseen).await
+/// Has each running principal or agent try its connections to Argo CD, and records the results.
+async fn add_probes(site: &Site, part: Part, facts: &mut Facts) {
+    let ask =
+        async |process: ApiClient| Ok(process.with_long_timeout().get::<Vec<Probe>>(probes::PATH).await?);
+    let answers: Vec<Result<Vec<Probe>, Failure>> = match ApiClient::of_each(site, part).await {
+        Ok(processes) => join_all(processes.into_iter().map(ask)).await,
+        Err(failure) => vec![Err(failure)],
     };
-    let deployments = list(ApiResource::erase::<Deployment>(&())).await?;
-    let sets = list(ApiResource::erase::<StatefulSet>(&())).await?;
-    let (Some(deployments), Some(sets)) = (deployments, sets) else { return Ok(None) };
-    let deployments = deployments.iter().filter_map(|workload| component("deployment", workload));
-    let sets = sets.iter().filter_map(|workload| component("statefulset", workload));
-    Ok(Some(deployments.chain(sets).collect()))
+    for answer in answers {
+        match answer {
+            Ok(mut probes) => {
+                probes.retain(|probe| !facts.probes.contains(probe));
+                facts.probes.extend(probes);
+            }
+            Err(failure) => facts.unseen.push(Problem::new(
+                format!("cannot test the {}'s connections to Argo CD: {}", part.name(), failure.what()),
+                "wait until it has started, use the tiphys of its version, and get the permission for pods/portforward",
+            )),
+        }
+    }
 }
 
 /// Lists a built-in kind in the site's namespace. If the API server refuses that, as for a missing permission, this notes it in
@@ -392,23 +399,6 @@ async fn list<K: Resource + Clone + DeserializeOwned>(
 
 fn not_checked(what: &str, error: &kube::Error) -> Problem {
     Problem::new(format!("cannot list {what}: {}", error_chain(error)), NEEDS_PERMISSION)
-}
-
-/// Returns the component of Argo CD that a workload runs. Returns `None` if its labels do not mark it as a part of Argo CD, or
-/// if it is scaled to 0.
-fn component(kind: &str, workload: &Object) -> Option<Component> {
-    let labels = workload.metadata.labels.as_ref()?;
-    let is_argo_cd = labels.get("app.kubernetes.io/part-of").is_some_and(|part| part == "argocd");
-    let is_scaled_to_zero = workload.data["spec"]["replicas"].as_i64() == Some(0);
-    if !is_argo_cd || is_scaled_to_zero {
-        return None;
-    }
-    let container = workload.data["spec"]["template"]["spec"]["containers"][0].clone();
-    Some(Component {
-        name: labels.get("app.kubernetes.io/component")?.clone(),
-        workload: format!("{kind}/{}", workload.metadata.name.as_deref().unwrap_or_default()),
-        container: serde_json::from_value(container).ok(),
-    })
 }
 
 async fn kubernetes_version(site: &Site) -> Option<MinorVersion> {

@@ -6,7 +6,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Secret};
 use kube::ResourceExt as _;
 use tiphys_agent::options::Settings;
-use tiphys_core::process::options::Problem;
+use tiphys_core::process::options::{Problem, Setting};
+use tiphys_kube::client::Access;
 use tiphys_kube::credentials::{first_filled, pem_bundle};
 use tiphys_kube::pod_status::NotRunning;
 use tiphys_model::argocd::label;
@@ -15,10 +16,36 @@ use tiphys_model::versions::MinorVersion;
 use tiphys_model::{AgentName, Object};
 use tiphys_principal::routing::{Clusters, Mapping};
 
+use crate::operator::argocd::{self, Component};
+use crate::operator::installation::Installation;
 use crate::operator::machine::is_machine;
+use crate::operator::probes::Probe;
 
 /// The name of the ConfigMap with the options of Argo CD's components.
 pub(super) const PARAMS: &str = "argocd-cmd-params-cm";
+
+/// An option of Argo CD's components, in the three forms in which it can be set.
+#[derive(Clone, Copy)]
+pub(super) struct ComponentOption {
+    pub(super) flag: &'static str,
+    /// The environment variables, which differ between the components.
+    variables: &'static [&'static str],
+    /// The key in [`PARAMS`].
+    key: &'static str,
+}
+
+pub(super) const REDIS_ADDRESS: ComponentOption =
+    ComponentOption { flag: "--redis", variables: &["REDIS_SERVER"], key: "redis.server" };
+pub(super) const REPO_SERVER_ADDRESS: ComponentOption = ComponentOption {
+    flag: "--repo-server",
+    variables: &["ARGOCD_APPLICATION_CONTROLLER_REPO_SERVER", "ARGOCD_SERVER_REPO_SERVER"],
+    key: "repo.server",
+};
+pub(super) const NAMESPACES: ComponentOption = ComponentOption {
+    flag: "--application-namespaces",
+    variables: &["ARGOCD_APPLICATION_NAMESPACES"],
+    key: "application.namespaces",
+};
 
 /// Everything that `validate` has read from one cluster, the principal's or the agent's. Unless a field says otherwise, `None`
 /// means that the user may not read it.
@@ -40,13 +67,19 @@ pub(super) struct Facts {
     /// The ProgressiveRollouts of all namespaces at a control plane. The list is empty if their CRD is missing, or if the user may
     /// not list them.
     pub(super) rollouts: Vec<Object>,
-    /// The components of Argo CD in the namespace that are not scaled to 0, such as `server`, each with its workload as
-    /// KIND/NAME. It is `None` if the user may not list Deployments or StatefulSets.
-    pub(super) components: Option<BTreeMap<String, String>>,
-    /// The container of Argo CD's application controller, or `None` if that is not among the `components`.
-    pub(super) controller: Option<Container>,
-    /// The container of Argo CD's repo-server, or `None` if that is not among the `components`.
-    pub(super) repo_server: Option<Container>,
+    /// The components of Argo CD in the namespace that are not scaled to 0, such as `server`. It is `None` if the user may not
+    /// list Deployments or StatefulSets.
+    pub(super) components: Option<BTreeMap<String, Component>>,
+    /// The Services of the namespace, as NAME:PORT. The set is empty if the user may not list them.
+    pub(super) services: BTreeSet<String>,
+    /// The workload of the principal or agent, which is empty if none was found.
+    pub(super) installation: Installation,
+    /// Its options, without the values of secret ones.
+    pub(super) options: Vec<Setting>,
+    /// The different results with which its running processes have tried Argo CD's services.
+    pub(super) probes: Vec<Probe>,
+    /// The user's kubeconfig and context for this cluster.
+    pub(super) access: Access,
     /// The version of Kubernetes, or `None` if the API server does not tell it.
     pub(super) kubernetes: Option<MinorVersion>,
     /// The pods of Tiphys and Argo CD that should run and do not, including those that are still starting.
@@ -131,6 +164,57 @@ pub(super) struct Edge {
 }
 
 impl Facts {
+    pub(super) fn component(&self, name: &str) -> Option<&Component> {
+        self.components.as_ref()?.get(name)
+    }
+
+    pub(super) fn container(&self, component: &str) -> Option<&Container> {
+        self.component(component).map(|component| &component.container)
+    }
+
+    /// Returns the values that a container of Argo CD has for an option: those of its flag, or else that of its variable. If the
+    /// container is unknown, the value in [`PARAMS`] counts.
+    pub(super) fn values_of<'a>(
+        &'a self,
+        container: Option<&'a Container>,
+        option: ComponentOption,
+    ) -> Vec<&'a str> {
+        let Some(container) = container else {
+            return self.config_entry(PARAMS, option.key).into_iter().collect();
+        };
+        let mut values = argocd::flag_values(container, option.flag);
+        if values.is_empty()
+            && let Some(variable) = option.variables.iter().find_map(|name| argocd::variable(container, name))
+        {
+            let value =
+                match variable.value_from.as_ref().and_then(|source| source.config_map_key_ref.as_ref()) {
+                    Some(reference) => self.config_entry(&reference.name, &reference.key),
+                    None => variable.value.as_deref(),
+                };
+            values.extend(value.filter(|value| !value.is_empty()));
+        }
+        values
+    }
+
+    /// Returns the Service of this namespace to which `address` leads, as NAME:PORT.
+    pub(super) fn local_service(&self, address: &str) -> Option<&String> {
+        let (host, port) = address.rsplit_once(':')?;
+        let mut labels = host.split('.');
+        let name = labels.next()?;
+        let is_here = labels.next().is_none_or(|namespace| namespace == self.namespace);
+        self.services.get(&format!("{name}:{port}")).filter(|_| is_here)
+    }
+
+    pub(super) fn is_same_address(&self, one: &str, other: &str) -> bool {
+        let service = self.local_service(one);
+        one == other || (service.is_some() && service == self.local_service(other))
+    }
+
+    /// Returns the value of an option of the principal or agent, by the name of its flag.
+    pub(super) fn option(&self, key: &str) -> Option<&str> {
+        self.options.iter().find(|option| option.key == key).map(|option| option.value.as_str())
+    }
+
     /// Returns the first non-empty value that the Secret `name` has for one of the `keys`. `None` can also mean that the Secret
     /// is missing, or that the user may not list Secrets.
     pub(super) fn secret_entry(&self, name: &str, keys: &[&str]) -> Option<&[u8]> {

@@ -11,6 +11,7 @@ mod pod_files;
 mod pods;
 mod remedies;
 mod rollouts;
+mod their_argocd;
 mod versions;
 mod without_git;
 
@@ -181,6 +182,17 @@ fn secret(name: &str, kind: &str, data: &Value) -> Value {
     json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "type": kind, "data": data})
 }
 
+/// The variables that Argo CD's manifests read from `argocd-cmd-params-cm`.
+fn argocd_variables() -> Value {
+    let variable = |(name, key)| json!({"name": name, "valueFrom": {"configMapKeyRef": {"name": "argocd-cmd-params-cm", "key": key}}});
+    let keys = [
+        ("REDIS_SERVER", "redis.server"),
+        ("ARGOCD_APPLICATION_NAMESPACES", "application.namespaces"),
+        ("ARGOCD_APPLICATION_CONTROLLER_REPO_SERVER", "repo.server"),
+    ];
+    json!(keys.map(variable))
+}
+
 fn workload(kind: &str, name: &str, component: &str, arguments: &[&str]) -> Value {
     let mut object = json!({
         "apiVersion": "apps/v1",
@@ -198,7 +210,7 @@ fn workload(kind: &str, name: &str, component: &str, arguments: &[&str]) -> Valu
                     "name": "main",
                     "image": if arguments.is_empty() { "argocd:v3" } else { "argocd-agent:v1" },
                     "args": arguments,
-                    "env": if arguments.is_empty() { json!([]) } else { json!([{
+                    "env": if arguments.is_empty() { argocd_variables() } else { json!([{
                         "name": "ARGOCD_PRINCIPAL_ALLOWED_NAMESPACES",
                         "valueFrom": {"configMapKeyRef":
                             {"name": "argocd-agent-params", "key": "principal.allowed-namespaces", "optional": true}},

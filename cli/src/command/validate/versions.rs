@@ -13,6 +13,7 @@ use tiphys_model::versions::{MinorVersion, argocd_version};
 use super::check::Check;
 use super::finding::Findings;
 use super::snapshot::ControlPlane;
+use crate::operator::argocd::{CONTROLLER, REPO_SERVER};
 
 const OLDEST_ARGOCD: MinorVersion = MinorVersion { major: 3, minor: 2 };
 const NEWEST_ARGOCD: MinorVersion = MinorVersion { major: 3, minor: 6 };
@@ -74,7 +75,7 @@ impl Unsupported {
 /// Checks the cluster that `validate` has read, which is the control plane or an agent's.
 pub(super) fn check_cluster(findings: &mut Findings<'_>) {
     let facts = findings.facts;
-    let argocd = facts.controller.iter().chain(&facts.repo_server).find_map(version_of);
+    let argocd = [CONTROLLER, REPO_SERVER].into_iter().find_map(|name| version_of(facts.container(name)?));
     for unsupported in Unsupported::find(argocd, facts.kubernetes) {
         unsupported.report(findings, "this cluster");
     }
@@ -84,7 +85,7 @@ pub(super) fn check_cluster(findings: &mut Findings<'_>) {
 /// finding.
 pub(super) fn check_fleet(findings: &mut Findings<'_>, control: &ControlPlane) {
     let mapping = control.mapping();
-    let repo_server = control.facts.repo_server.as_ref().and_then(version_of);
+    let repo_server = control.facts.container(REPO_SERVER).and_then(version_of);
     let mut unsupported: BTreeMap<Unsupported, Vec<AgentName>> = BTreeMap::new();
     let mut without_git: BTreeMap<MinorVersion, Vec<AgentName>> = BTreeMap::new();
     for (agent, entry) in registered(control) {

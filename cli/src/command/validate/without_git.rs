@@ -1,6 +1,7 @@
 //! Checks a cluster without Git access, for which principal, agent and Argo CD's controller must all be set up.
 
 use tiphys_agent::options::Settings;
+use tiphys_core::process::options::ArgoCdService::RepoServer;
 use tiphys_model::argocd::{Application, ProjectSpec, ResourceStatus};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::text::{counted, joined};
@@ -12,8 +13,9 @@ use super::argocd_settings::check_cluster_settings;
 use super::check::Check;
 use super::controller::applications_of_agents;
 use super::finding::{Affected, Findings};
-use super::snapshot::{ControlPlane, Facts, PARAMS, is_repository};
+use super::snapshot::{ControlPlane, Facts, PARAMS, REPO_SERVER_ADDRESS, is_repository};
 use super::versions::{SAME_VERSION, version_of};
+use crate::operator::argocd::{CONTROLLER, Component, REPO_SERVER};
 
 /// The name of the Service in front of the agent's port for manifests.
 const SERVICE: &str = "argocd-agent-agent-repo-server";
@@ -77,7 +79,7 @@ pub(super) fn check(
             format!("the principal's --repo-server-agents names {name}, so its cluster gets no repository Secrets, but the agent serves no manifests"),
             "start the agent with --repo-server-port 8081, or remove it from the principal's option",
         ),
-        None if is_agents_service(server) => findings.error(
+        None if RepoServer.is_served_by_tiphys(server) => findings.error(
             Check::RepoServerAddress,
             format!("Argo CD's controller asks {server} for manifests, but the agent has no --repo-server-port"),
             format!("start the cluster's repo-server, remove repo.server from {PARAMS}, and restart the controller"),
@@ -86,15 +88,10 @@ pub(super) fn check(
     }
 }
 
-/// Returns the address from which the cluster's application controller gets manifests: `repo.server` in `argocd-cmd-params-cm`,
-/// or Argo CD's default if that is not set or cannot be read.
+/// Returns the address from which the cluster's application controller gets manifests.
 fn repo_server_address(facts: &Facts) -> &str {
-    facts.config_entry(PARAMS, "repo.server").unwrap_or("argocd-repo-server:8081")
-}
-
-/// Returns true if the host in `address` is named like the agent's Service for manifests.
-fn is_agents_service(address: &str) -> bool {
-    address.split(['.', ':']).next().is_some_and(|name| name.ends_with("agent-repo-server"))
+    let address = facts.values_of(facts.container(CONTROLLER), REPO_SERVER_ADDRESS).pop();
+    address.unwrap_or(RepoServer.default_address())
 }
 
 /// Checks that the cluster's application controller asks the agent's `port` for manifests, with TLS settings that fit it,
@@ -102,7 +99,7 @@ fn is_agents_service(address: &str) -> bool {
 fn check_controller(findings: &mut Findings<'_>, port: u16) {
     let facts = findings.facts;
     let server = repo_server_address(facts);
-    let asks_agent = is_agents_service(server) && server.ends_with(&format!(":{port}"));
+    let asks_agent = RepoServer.is_served_by_tiphys(server) && server.ends_with(&format!(":{port}"));
     let remedy = format!("set repo.server: {SERVICE}:{port} in {PARAMS}, and restart the controller");
     if facts.config_maps.is_some() && server.contains("argocd-repo-server") {
         findings.error(
@@ -116,7 +113,7 @@ fn check_controller(findings: &mut Findings<'_>, port: u16) {
             format!("Argo CD's controller asks {server} for manifests, which is not the name and port of the agent's Service"),
             format!("unless that Service is your own, {remedy}"),
         );
-    } else if let Some(workload) = facts.components.as_ref().and_then(|all| all.get("repo-server")) {
+    } else if let Some(Component { workload, .. }) = facts.component(REPO_SERVER) {
         findings.warn(
             Check::ComponentSuperfluous,
             format!("Argo CD's repo-server ({workload}) runs on a cluster whose manifests the control plane renders"),
@@ -139,8 +136,8 @@ fn check_controller(findings: &mut Findings<'_>, port: u16) {
 /// error if one of them is too old for an AppProject of the cluster. Nothing is checked unless both images name a version.
 fn check_versions(findings: &mut Findings<'_>, control: &Facts) {
     let facts = findings.facts;
-    let Some(controller) = facts.controller.as_ref().and_then(version_of) else { return };
-    let Some(repo_server) = control.repo_server.as_ref().and_then(version_of) else { return };
+    let Some(controller) = facts.container(CONTROLLER).and_then(version_of) else { return };
+    let Some(repo_server) = control.container(REPO_SERVER).and_then(version_of) else { return };
     let versions = format!(
         "the cluster's controller has Argo CD {controller}, and the control plane's repo-server {repo_server}"
     );

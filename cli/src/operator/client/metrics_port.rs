@@ -20,14 +20,14 @@ use super::login::{Login, credentials_of};
 use super::server::{CHECK, Port, Server};
 use crate::earlier_releases::PodProxy;
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::discovery::{self, PrincipalPod};
+use crate::operator::discovery::{self, Pods, RunningPod};
+use crate::operator::installation::Part;
+use crate::operator::outside_pods::Address;
 use crate::operator::scrape::{Sample, parse};
 use crate::operator::site::Site;
 
 /// How long a principal may take to begin its answer to a GET, unless the command allows more.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The default of the principal's `--metrics-port`.
-const METRICS_PORT: u16 = 8000;
 /// The path of the page with the metrics, unless `--metrics-url` has another.
 pub(super) const METRICS_PATH: &str = "/metrics";
 
@@ -57,18 +57,35 @@ pub(super) fn at_url(url: &str) -> Result<(Server, String), Failure> {
 /// run and do not. Fails if no principal runs.
 pub(super) async fn find(site: &Site) -> Result<(Vec<Server>, Vec<NotRunning>), Failure> {
     let (pods, outside_pods) = discovery::find(site).await?;
+    let mut all = at_addresses(outside_pods)?;
+    all.extend(in_pods(site, Part::Principal, &pods.running).await?);
+    if all.is_empty() {
+        return Err(pods.absence(site, "; `tiphys status` also takes --metrics-url").await);
+    }
+    Ok((all, pods.stuck))
+}
+
+/// Returns the metrics ports of the running principals or agents that are not being replaced. There may be none.
+pub(super) async fn of_staying(site: &Site, part: Part) -> Result<Vec<Server>, Failure> {
+    let (mut pods, outside_pods) = match part {
+        Part::Principal => discovery::find(site).await?,
+        Part::Agent => (Pods::list(site, part).await?, Vec::new()),
+    };
+    pods.running.retain(|pod| !pod.is_terminating);
+    let mut all = at_addresses(outside_pods)?;
+    all.extend(in_pods(site, part, &pods.running).await?);
+    Ok(all)
+}
+
+fn at_addresses(addresses: Vec<Address>) -> Result<Vec<Server>, Failure> {
     let mut all = Vec::new();
-    for address in outside_pods {
+    for address in addresses {
         let uri = address.url.parse().or_fail("cannot use a recorded address")?;
         if let Ok(principal) = server_at(&address.name, &uri, address.recipient) {
             all.push(principal);
         }
     }
-    all.extend(in_pods(site, &pods.running).await?);
-    if all.is_empty() {
-        return Err(pods.absence(site, "; `tiphys status` also takes --metrics-url").await);
-    }
-    Ok((all, pods.stuck))
+    Ok(all)
 }
 
 /// Returns `principal` if it answers a GET of `path` with a success, or says that the user lacks the permission for that.
@@ -133,26 +150,34 @@ async fn samples(principal: &Server, path: &str, timeout: Duration) -> Result<Ve
     Ok(samples)
 }
 
-/// Makes a client for the metrics port of each pod, which connects by a port-forward and logs in as the kubeconfig's
+/// Makes a client for the metrics port of each pod, which connects by a port-forward, and logs in to principals as the kubeconfig's
 /// user. If a pod does not show its port, the default is assumed.
-async fn in_pods(site: &Site, pods: &[PrincipalPod]) -> Result<Vec<Server>, Failure> {
+async fn in_pods(site: &Site, part: Part, pods: &[RunningPod]) -> Result<Vec<Server>, Failure> {
     // Principals outside pods get no token, so no credential plugin has to run for them.
     if pods.is_empty() {
         return Ok(Vec::new());
     }
-    let login = Login::new(&credentials_of(&site.config.auth_info)).await?;
+    let (login, variable, default_port) = match part {
+        Part::Principal => {
+            let login = Login::new(&credentials_of(&site.config.auth_info)).await?;
+            (Some(login), "ARGOCD_PRINCIPAL_METRICS_PORT", 8000)
+        }
+        Part::Agent => (None, "ARGOCD_AGENT_METRICS_PORT", 8181),
+    };
 
     let mut found = Vec::new();
     for pod in pods {
-        let port = pod.port(site, "metrics-port", "ARGOCD_PRINCIPAL_METRICS_PORT", "metrics").await;
-        let port = port.unwrap_or(METRICS_PORT);
+        let port = pod.port(site, "metrics-port", variable, "metrics").await.unwrap_or(default_port);
         let name = &pod.name;
         let endpoint = Endpoint::Pod { pods: Box::new(site.api()), name: name.clone(), port };
         let may_have_tls = false;
-        let http = login.client(endpoint.client(may_have_tls));
+        let mut http = endpoint.client(may_have_tls);
+        if let Some(login) = &login {
+            http = login.client(http);
+        }
         let proxy = PodProxy::new(site.client.clone(), &site.namespace, name, port);
         let port = Port::Metrics { proxy: Some(proxy) };
-        found.push(Server { name: format!("principal {name}"), http, port });
+        found.push(Server { name: format!("{} {name}", part.name()), http, port });
     }
     Ok(found)
 }

@@ -400,7 +400,7 @@ pub(super) fn cases() -> Vec<Case> {
             ),
             "argocd-namespaces",
             "namespace edge-1",
-            "application.namespaces",
+            "--application-namespaces=team,edge-1",
             &[],
         ),
         (

@@ -1,0 +1,149 @@
+//! An Argo CD from its manifests, from its Helm chart, and from its operator.
+
+use std::io::Read as _;
+
+use tiphys_core::process::options::ArgoCdService::{self, Redis, RepoServer};
+
+use super::*;
+use crate::command::validate::bundle::Bundle;
+use crate::operator::installation::Part;
+use crate::operator::probes::Probe;
+
+const PARAMS: &str = "argocd-cmd-params-cm";
+
+fn of_helm(release: &str) -> Value {
+    json!({"metadata": {"annotations": {"meta.helm.sh/release-name": release}}})
+}
+
+/// Returns a patch that makes a workload like the operator's. Its owner is a kind that the API server does not collect.
+fn of_operator(component: &str) -> Value {
+    let owner = json!({"apiVersion": "argoproj.io/v1beta1", "kind": "ArgoCD", "name": "gitops", "uid": "1"});
+    let command = ["argocd", "--redis", "gitops-redis.argocd.svc.cluster.local:6379"];
+    let pod = json!({
+        "metadata": {"labels": {"app.kubernetes.io/name": format!("gitops-{component}")}},
+        "spec": {"containers": [{"name": "main", "image": "argocd", "command": command}]},
+    });
+    json!({"metadata": {"ownerReferences": [owner]}, "spec": {"template": pod}})
+}
+
+/// Returns the only finding for a principal whose connection has failed.
+async fn diagnosis(world: &World, service: ArgoCdService, address: &str, is_login_refused: bool) -> Finding {
+    let mut control = gather::control_plane(&world.control, &OwnOptions::default()).await.unwrap();
+    let error = Some("it has failed".to_owned());
+    control.facts.probes = vec![Probe { service, address: address.to_owned(), error, is_login_refused }];
+    let services = ["argocd-agent-redis-proxy:6379", "argocd-repo-server:8081", "cd-argocd-redis:6379"];
+    control.facts.services = services.map(str::to_owned).into();
+    let [finding] = judge(&control, None, clock::now()).try_into().unwrap();
+    finding
+}
+
+#[tokio::test]
+async fn remedy_for_the_server_fits_its_installer() {
+    for (patch, remedy) in [
+        (json!({}), "kustomization.yaml: patches: "),
+        (of_helm("cd"), r#"server: {extraArgs: ["--redis=argocd-agent-redis-proxy:6379"]}"#),
+        (of_operator("server"), "ArgoCD resource gitops: spec: {server: {extraCommandArgs: "),
+    ] {
+        let world = sound().await;
+        world.act(Change(Control, "ConfigMap", PARAMS, json!({"data": {"redis.server": null}}))).await;
+        world.act(Change(Control, "deployment", "argocd-server", patch)).await;
+        let found = world.findings(false).await;
+        assert!(found[0].check.id() == "redis-server" && found[0].remedy.contains(remedy), "{found:?}");
+    }
+}
+
+#[tokio::test]
+async fn failed_connection_gets_the_remedy_for_its_cause() {
+    let world = sound().await;
+    world.act(Change(Control, "deployment", "argocd-agent-principal", of_helm("hub"))).await;
+    for (service, address, is_login_refused, remedy) in [
+        (
+            Redis,
+            "argocd-redis:6379",
+            false,
+            "--set params.principal.redis.server.address=cd-argocd-redis:6379",
+        ),
+        (
+            Redis,
+            "cd-argocd-redis.argocd.svc:6379",
+            false,
+            "--reuse-values --set networkPolicy.argocdRedis=true",
+        ),
+        (Redis, "cd-argocd-redis:6379", true, "rollout restart deployment argocd-agent-principal"),
+        (
+            RepoServer,
+            "typo:8081",
+            false,
+            "--set params.principal.repo-server-address=argocd-repo-server:8081",
+        ),
+        (RepoServer, "argocd-repo-server:8081", false, "--set networkPolicy.argocdRepoServer=true"),
+    ] {
+        let finding = diagnosis(&world, service, address, is_login_refused).await;
+        assert!(finding.severity == Severity::Error && finding.remedy.ends_with(remedy), "{finding:?}");
+    }
+}
+
+#[tokio::test]
+async fn one_remedy_has_all_values_for_the_operator() {
+    let world = sound().await;
+    let rendered = json!({"metadata": {"labels": {"helm.sh/chart": "tiphys-principal-1"}}});
+    world.act(Change(Control, "deployment", "argocd-agent-principal", rendered)).await;
+    world.act(Change(Control, "deployment", "argocd-repo-server", of_operator("repo-server"))).await;
+    let remedy = diagnosis(&world, Redis, "argocd-redis:6379", false).await.remedy;
+    let values: Value = serde_json::from_str(remedy.split_once(": ").unwrap().1).unwrap();
+    let secret = json!({"name": "gitops-redis-initial-password", "key": "admin.password"});
+    assert_eq!(values["argocd"], json!({"name": "gitops", "redisSecret": secret}));
+}
+
+#[tokio::test]
+async fn defaults_that_the_helm_chart_writes_do_not_differ() {
+    let world = sound().await;
+    let mut settings = named("ConfigMap", "argocd-cm");
+    settings["data"] = json!({
+        "application.instanceLabelKey": "argocd.argoproj.io/instance",
+        "application.sync.impersonation.enabled": "false",
+        "timeout.hard.reconciliation": "0s",
+        "timeout.reconciliation": "120s",
+        "timeout.reconciliation.jitter": "60s",
+    });
+    world.act(Create(Control, "ConfigMap", settings)).await;
+    assert_eq!(world.findings(false).await, []);
+
+    let by_label = json!({"data": {"application.resourceTrackingMethod": "label"}});
+    world.act(Change(Control, "ConfigMap", "argocd-cm", by_label)).await;
+    let found = world.findings(false).await;
+    assert!(found[0].what.ends_with("instanceLabelKey, application.resourceTrackingMethod"), "{found:?}");
+}
+
+#[tokio::test]
+async fn bundle_has_no_value_of_a_secret() {
+    let world = sound().await;
+    let mut repository = secret("repo-shop", "Opaque", &json!({"password": b64(b"hunter2\"x\n")}));
+    repository["metadata"]["annotations"] = json!({"last-applied": "hunter2-before"});
+    world.act(Create(Control, "secret", repository)).await;
+    let mut settings = named("ConfigMap", "argocd-cm");
+    settings["data"] = json!({"oidc.config": "clientSecret: hunter2-sso"});
+    world.act(Create(Control, "ConfigMap", settings)).await;
+    let mut failing = application(json!({}));
+    failing["spec"]["source"]["helm"] = json!({"values": "password: hunter2-values"});
+    failing["status"] =
+        json!({"conditions": [{"type": "ComparisonError", "message": "hunter2\"x is wrong"}]});
+    world.act(Create(Control, "application", failing)).await;
+
+    let control = gather::control_plane(&world.control, &OwnOptions::default()).await.unwrap();
+    let mut bundle = Bundle::default();
+    bundle.add_side(&world.control, Part::Principal, &control.facts).await;
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("bundle.tar.gz");
+    bundle.write(&path).unwrap();
+
+    let mut text = String::new();
+    let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(std::fs::File::open(path).unwrap()));
+    for file in archive.entries().unwrap() {
+        file.unwrap().read_to_string(&mut text).unwrap();
+    }
+    for kept in ["repo-shop", "*** is wrong", "edge-1", "require-registration"] {
+        assert!(text.contains(kept), "{kept}: {text}");
+    }
+    assert!(!text.contains("hunter2") && !text.contains("PRIVATE KEY"), "{text}");
+}
