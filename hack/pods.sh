@@ -49,6 +49,27 @@ says() { # PATTERN COMMAND..., whether it succeeds or not
   grep -E -- "$1" <<<"$said" || { echo "expected $1 from ${*:2}: $said" >&2 && return 1; }
 }
 
+# Runs commands that tiphys has printed, with files of this machine in the place of downloads.
+paste_commands() { # TEXT
+  local text=${1/https:\/\/raw.githubusercontent.com\/argoproj\/argo-cd\/v3.4.3\/manifests/$scratch}
+  # The binary of a release names charts that are published only after this test.
+  [ -z "${TIPHYS_AGENT_CHART:-}" ] || text=${text//"${TIPHYS_AGENT_CHART%/*}"/manifests/helm}
+  echo "$text"
+  sh -ec "$text"
+}
+
+# Logs the command argocd in, through a Service that is no part of Argo CD's installation.
+log_in() {
+  local password
+  hub rollout status deployments --selector app.kubernetes.io/name=argocd-server --timeout 3m
+  hub create service nodeport login --tcp 8080
+  hub set selector service login app.kubernetes.io/name=argocd-server
+  argocd_address=$principal:$(hub get service login --output 'jsonpath={.spec.ports[0].nodePort}')
+  password=$(hub get secret argocd-initial-admin-secret --output 'go-template={{.data.password | base64decode}}')
+  export ARGOCD_OPTS="--config $scratch/argocd"
+  eventually argocd login "$argocd_address" --insecure --username admin --password "$password"
+}
+
 # Runs the blocks under those headings of a page that match. They are marked as for hack/quick-start.sh.
 follow() { # PAGE PATTERN
   local block blocks printed
@@ -56,20 +77,16 @@ follow() { # PAGE PATTERN
   awk -v folder="$blocks" -v headings="$2" -f hack/blocks.awk "docs/src/$1.md"
   for block in "$blocks"/*; do
     step "$1: $(head -n 1 "$block")"
-    commands=$((commands + $(grep -cE '^(tiphys|helm|kubectl) ' "$block" || true)))
+    [[ $block == *-until.sh ]] || commands=$((commands + $(grep -cE '^(tiphys|helm|kubectl|argocd) ' "$block" || true)))
     case $block in
       *-elsewhere.sh) ;;
       # The reader pastes the command that the block prints.
       *-paste.sh)
         printed=$(eval "$(cat "$block")")
-        # The binary of a release names a chart that is published only after this test.
-        [ -z "${TIPHYS_AGENT_CHART:-}" ] || printed=${printed//"$TIPHYS_AGENT_CHART"/manifests/helm/tiphys-agent}
-        echo "$printed"
-        eval "$printed"
-        commands=$((commands + 1))
+        paste_commands "$printed"
         ;;
       *-until.sh) eventually bash -eu "$block" && cat "$scratch/said" ;;
-      *) eval "$(sed 's/--dns $principal/--ip $principal/; s/DNS:$principal/IP:$principal/' "$block")" ;;
+      *) eval "$(cat "$block")" ;;
     esac
     # The node's address takes the place of a load balancer and its name.
     [ -z "$(hub get service argocd-agent-principal --ignore-not-found)" ] ||
@@ -92,7 +109,7 @@ marked() { # PAGE NUMBER CONTEXT [COMMAND that follows the block]
 
 commit() { # MESSAGE
   mkdir -p "$scratch/git/guestbook"
-  edge create deployment guestbook --image localhost/tools:test --dry-run=client --output json |
+  edge create deployment guestbook --image localhost/tools:test --dry-run=client --output json -- sh -c 'echo serving; exec sleep inf' |
     jq 'del(.metadata.namespace)' >"$scratch/git/guestbook/deployment.json"
   edge create configmap guestbook --from-literal "message=$1" --dry-run=client --output json |
     jq 'del(.metadata.namespace)' >"$scratch/git/guestbook/settings.json"
@@ -113,7 +130,7 @@ is_deployed() { # MESSAGE NAMESPACE...
 export ARGOCD_AGENT_PRINCIPAL_CONTEXT=cluster-0 ARGOCD_AGENT_AGENT_CONTEXT=cluster-1 HELM_CACHE_HOME=$scratch/helm
 principal=$(hub get nodes --output 'jsonpath={.items[0].status.addresses[?(@.type=="InternalIP")].address}')
 # shellcheck disable=SC2034
-argocd=$scratch image=localhost/tiphys repository=git://$principal/apps secret=cluster-direct
+argocd=$scratch image=localhost/tiphys repository=git://$principal/apps secret=argocd-cluster-production
 # Dex is not packaged, so its pod only sleeps.
 for file in install core-install; do
   sed -E -e 's|image: .*/(argocd\|dex):.*|image: localhost/argocd:test|' -e 's|image: .*redis:.*|image: localhost/redis:test|' \

@@ -48,10 +48,14 @@ ln -s "$PWD"/{docs,hack,manifests} "$scratch/reader"
 cd "$scratch/reader" || exit
 manifest root.yaml >root.yaml
 manifest certificates.yaml | sed -z "s/dnsNames:\n *- principal.example.com/ipAddresses: [$principal]/" >certificates.yaml
-echo "image: {repository: $image}" >principal.yaml
+echo "{image: {repository: $image}, params: {principal.destination-based-mapping: true}}" >principal.yaml
 
 follow cert-manager '[123]\.'
-follow first-cluster '[2-5]\.'
+follow first-cluster '2\.'
+tiphys agent add edge-1 --server "$principal:443" --argocd-manifests "$scratch/core-install.yaml" | sh
+eventually says 'edge-1 +connected' tiphys agent list
+log_in
+follow first-cluster '4\.'
 eventually is_deployed first guestbook
 says '^2$' follow cert-manager '4\.'
 issued=$(client_secrets)
@@ -64,7 +68,7 @@ for renewal in 1 2; do
   # The old pod serves its connections until it ends.
   eventually has_one_principal
   commit "renewal-$renewal"
-  hub --namespace edge-1 annotate application guestbook --overwrite argocd.argoproj.io/refresh=normal
+  hub annotate application guestbook --overwrite argocd.argoproj.io/refresh=normal
   eventually says "message=renewal-$renewal" read_as_argo_cd
   eventually tiphys validate agent
   [ "$(client_secrets)" = "$issued" ]

@@ -34,7 +34,8 @@ eventually hub wait applications --all --for 'jsonpath={.status.operationState.p
 workloads >"$scratch/before"
 [ "$(wc -l <"$scratch/before")" -eq 4 ]
 
-follow first-cluster '[123]\.'
+follow first-cluster '[12]\.'
+follow argo-cd-setup Components
 follow direct-clusters '[0-9]'
 edge delete clusterrolebinding argocd-manager
 commit second
@@ -42,6 +43,10 @@ hub annotate applications --all argocd.argoproj.io/refresh=normal
 eventually is_deployed second single set
 eventually hub wait applications --all --for "jsonpath={.status.sync.revision}=$(git -C "$scratch/git" rev-parse HEAD)" --timeout 0
 workloads | diff "$scratch/before" -
+
+step "the principal may repair a cluster Secret of any name"
+hub annotate secret "$secret" argocd.argoproj.io/skip-reconcile-
+eventually says skip-reconcile hub get secret "$secret" --output 'jsonpath={.metadata.annotations}'
 
 step "the cluster goes on alone, whatever is deleted at the control plane"
 tiphys agent delete edge-1 --yes

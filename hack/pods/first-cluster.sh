@@ -5,29 +5,47 @@ principal() { helm upgrade tiphys-principal manifests/helm/tiphys-principal --ku
 agent() { helm upgrade tiphys-agent manifests/helm/tiphys-agent --kube-context cluster-1 -n argocd --reuse-values --timeout 2m "$@" >/dev/null; }
 remote() { tiphys run --agent edge-1 "$@"; }
 
-follow first-cluster 'Before'
-commands=0
-follow first-cluster '[0-9]'
-step "the guide takes $commands commands"
-[ "$commands" -le 12 ]
+ca() { hub get secret argocd-agent-ca --output 'jsonpath={.data.tls\.crt}'; }
+source hack/pods/their-argocd.sh
+
+step "an Argo CD from a Helm chart, with an Application of its own"
+make_argocd_chart
+release_argocd '{}'
+log_in
+eventually argocd app create existing --repo "$repository" --path guestbook --dest-name in-cluster --dest-namespace default \
+  --sync-policy automated
+
+follow first-cluster '1\.'
+first_ca=$(ca)
+setting=$(grep '^server: ' docs/src/first-cluster.md)
+tiphys validate principal | grep -F "$setting"
+release_argocd "$setting"
+follow first-cluster '[34]\.'
+step "the guide takes $commands commands, and both Applications have their trees and logs"
+[ "$commands" -eq 3 ]
 eventually says 'Synced +Healthy' tiphys apps guestbook
 eventually is_deployed first guestbook
+for application in guestbook existing; do eventually has_tree_and_logs $application; done
+eventually says '^0 errors, 0 warnings' tiphys validate agent
 
-step "Argo CD's command shows the cluster's pod, through the Redis proxy"
-# The pod from before the guide's restart does not use the proxy.
-hub rollout status deployment argocd-server --timeout 3m
-hub patch service argocd-server --patch '{"spec": {"type": "NodePort"}}'
-port=$(hub get service argocd-server --output 'jsonpath={.spec.ports[0].nodePort}')
-password=$(hub get secret argocd-initial-admin-secret --output 'go-template={{.data.password | base64decode}}')
-argo() { HOME=$scratch argocd "$@"; }
-eventually argo login "$principal:$port" --insecure --username admin --password "$password"
-eventually says 'Pod/guestbook' argo app get edge-1/guestbook --output tree
-argo app get edge-1/guestbook --output tree
-eventually tiphys validate agent
+step "the UI opens every node but the Secret, and deletes none"
+deploy_database
+eventually says '^200 ClusterRole 200 CustomResourceDefinition 200 Database 200 Pod 200 Role 403 Secret$' open_nodes database
+says '^(403 [A-Za-z]+ ?){6}$' open_nodes database DELETE
 
-step "upgrade: two principals, a runner and a catalog, as restricted pods"
+step "validate names a NetworkPolicy and a wrong address, and its remedies work"
 # Otherwise each `helm upgrade --wait` would take a minute.
-agent --set updateStrategy.minReadySeconds=0
+agent --set updateStrategy.minReadySeconds=0,networkPolicy.argocdRedis=false,resourceProxy.role=view
+paste_remedy redis-unreachable
+principal --set params.principal.redis.server.address=mistyped:6379
+paste_remedy redis-unreachable
+tiphys validate agent --bundle "$scratch/bundle.tar.gz"
+says 'agent starts' tar --extract --to-stdout --file "$scratch/bundle.tar.gz"
+
+step "the role view opens the pod of a custom resource"
+eventually says '^200 Pod( 403 [A-Za-z]+){5}$' open_nodes database
+
+step "upgrade: remote commands and a catalog, as restricted pods"
 for side in hub edge; do $side label namespace argocd pod-security.kubernetes.io/enforce=restricted; done
 (marked high-availability 1 cluster-0 >/dev/null && principal --wait --set replicas=2,runs.enabled=true) &
 marked catalog 1 cluster-1 >/dev/null
@@ -145,7 +163,7 @@ says 'ends the pause' job resume
 follow without-git '[0-9]'
 step "without Git access: a new commit arrives, and the cluster heals after a restart without its principal"
 commit second
-hub --namespace edge-1 patch application guestbook --type merge --patch '{"spec": {"syncPolicy": {"automated": {"selfHeal": true}}},
+hub patch application guestbook --type merge --patch '{"spec": {"syncPolicy": {"automated": {"selfHeal": true}}},
   "metadata": {"annotations": {"argocd.argoproj.io/refresh": "normal"}}}'
 eventually is_deployed second guestbook
 hub scale deployment argocd-agent-principal --replicas 0
@@ -172,7 +190,7 @@ is_alone() { tiphys principals --output json | jq -e 'map(select(.state == "runn
 eventually is_alone
 
 step "commands say why the principal's pod does not run"
-principal --set image.tag=mistyped,image.pullPolicy=Never
+principal --no-hooks --set image.tag=mistyped,image.pullPolicy=Never
 for command in 'validate principal' status 'run --agent edge-1 added'; do
   # shellcheck disable=SC2086
   eventually says 'pod argocd/argocd-agent-principal-.* does not run: ErrImageNeverPull' tiphys $command
@@ -183,16 +201,24 @@ for command in 'validate principal' status; do
   eventually says 'kubectl -n argocd logs argocd-agent-principal-' tiphys $command
 done
 
+step "no upgrade has replaced the CA, and none replaces a lost one"
+[ "$(ca)" = "$first_ca" ]
+hub delete secret argocd-agent-{ca,principal-tls,resource-proxy-tls}
+says 'tiphys-pki' principal
+says 'a new CA would lock out' hub logs job/tiphys-pki
+says NotFound ca
+
 step "the manual's commands for a lost CA and for stopping Argo CD"
-hub delete secret argocd-agent-ca
 marked certificates 2 cluster-0
 says 'BEGIN CERTIFICATE' hub get secret argocd-agent-ca --output 'go-template={{index .data "ca.crt" | base64decode}}'
 marked runbooks 2 cluster-0
 [ "$(sort -u "$scratch/marked" | wc -l)" -eq "$(cat docs/src/*.md | grep -c '^<!-- pods -->$')" ]
 
-step "uninstalling leaves the workload"
+step "uninstalling leaves the workload, and Argo CD as it was"
+release_argocd '{}'
 helm uninstall tiphys-principal --kube-context cluster-0 -n argocd --wait
 helm uninstall tiphys-agent --kube-context cluster-1 -n argocd --wait
 for side in hub edge; do [ -z "$($side get deployments --all-namespaces --selector app.kubernetes.io/part-of=argocd-agent --output name)" ]; done
 edge get application guestbook
 is_deployed second guestbook
+eventually has_tree_and_logs existing

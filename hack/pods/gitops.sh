@@ -7,7 +7,8 @@ git -C "$fleet" config user.email a@example.com
 git -C "$fleet" remote add origin "$repository"
 git -C "$fleet" push --set-upstream origin main
 
-follow first-cluster '(Before|3\.)'
+follow first-cluster 'Before'
+follow argo-cd-setup Components
 eventually hub get appproject default
 # This takes the place of a webhook, so that no step waits for Argo CD to poll.
 while sleep 3; do hub annotate application control-plane argocd.argoproj.io/refresh=normal >/dev/null 2>&1 || true; done &
@@ -20,6 +21,11 @@ credentials() { hub get secret cluster-edge-1 --output 'jsonpath={.data.config}'
 before=$(credentials)
 [ -n "$before" ]
 eventually hub wait application control-plane tiphys-principal --for 'jsonpath={.status.sync.status}=Synced' --timeout 0
+
+step "another sync of the chart keeps the CA"
+hub patch application tiphys-principal --type merge --patch '{"operation": {"sync": {}}, "status": {"operationState": null}}'
+eventually hub wait application tiphys-principal --for 'jsonpath={.status.operationState.phase}=Succeeded' --timeout 0
+tiphys pki dump --cert | diff "$keys/ca.crt" -
 
 step "a rebuilt cluster takes the name without an approval"
 edge delete deployment argocd-agent-agent --cascade=foreground

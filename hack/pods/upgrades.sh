@@ -94,9 +94,8 @@ survive_faults() { # DESCRIPTION
 }
 
 follow first-cluster 'Before'
-follow first-cluster '[123]\.'
-helm upgrade tiphys-principal manifests/helm/tiphys-principal --kube-context cluster-0 -n argocd --reuse-values --wait \
-  --set params.principal.destination-based-mapping=true >/dev/null
+follow first-cluster '[12]\.'
+follow argo-cd-setup Components
 follow upgrade-agents '1\.'
 
 step "an agent with the chart of $earlier_release, and a workload"
@@ -104,7 +103,7 @@ mkdir "$scratch/earlier" "$scratch/git/manifests"
 git -c safe.directory="$PWD" archive "$earlier_release:manifests/helm/tiphys-agent" | tar --extract --directory "$scratch/earlier"
 # A chart takes the image's tag from its appVersion, and the nodes have only the image of this checkout.
 sed -i "s/^appVersion: .*/$(grep '^appVersion: ' manifests/helm/tiphys-agent/Chart.yaml)/" "$scratch/earlier/Chart.yaml"
-tiphys agent add edge-1 --server "$principal:443" --chart "$scratch/earlier" | sh >/dev/null
+tiphys agent add edge-1 --chart "$scratch/earlier" | sed 's/role=read/role=view/' | sh >/dev/null
 hub apply --filename - <<JSON
 {"apiVersion": "argoproj.io/v1alpha1", "kind": "Application", "metadata": {"name": "guestbook"},
  "spec": {"project": "default", "source": {"repoURL": "$repository", "path": "guestbook"},
