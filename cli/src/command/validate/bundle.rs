@@ -16,22 +16,30 @@ use k8s_openapi::api::core::v1::{Event, Pod, Service};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{ApiResource, ListParams, LogParams};
 use kube::{Api, ResourceExt as _};
+use regex::Regex;
 use serde_json::{Map, Value, json};
 use tiphys_core::process::clock;
+use tiphys_kube::cluster_secret::Cluster;
 use tiphys_kube::lists::list_all;
 use tiphys_model::Object;
 use tiphys_model::argocd::SETTINGS;
 
 use super::argocd_settings::is_compared;
-use super::snapshot::Facts;
+use super::snapshot::{Facts, is_repository};
 use crate::failure::{Failure, OrFail as _, error_chain};
 use crate::operator::Site;
 use crate::operator::installation::{Part, container_of};
 use crate::{file, output};
 
 const LOG_LINES: i64 = 5000;
-/// The entries of Argo CD's Secrets that only name things, and without which no log could be read.
-const NAMING_ENTRIES: [&str; 7] = ["agent", "name", "namespaces", "project", "server", "type", "url"];
+/// The entries of Secrets that only name things, and without which no log could be read.
+const NAMING_ENTRIES: [&str; 8] =
+    ["agent", "auth_username", "name", "namespaces", "project", "server", "type", "username"];
+/// The ConfigMaps with these prefixes have the state of Tiphys. Others may be the user's, for example with Helm values.
+const OWN_CONFIG_MAPS: [&str; 4] =
+    ["tiphys-agents-", "tiphys-control", "tiphys-fleet-", "tiphys-held-deletions"];
+/// Argo CD's errors quote a failed `helm template` with its values. The group is the end of that command, of its string or of its line.
+const HELM_COMMAND: &str = r#"helm template (?:[^"\\\n]|\\.)*?(` failed|"|\n|$)"#;
 /// The lengths of the values that are searched for in logs and messages. Shorter ones are words such as `true`, and longer ones are
 /// documents such as Helm's releases.
 const HIDDEN_LENGTHS: RangeInclusive<usize> = 6..=8192;
@@ -114,17 +122,33 @@ impl Bundle {
 
             for (key, value) in entries {
                 let text = String::from_utf8_lossy(&value.0);
+                let is_name =
+                    NAMING_ENTRIES.contains(&key.as_str()) || (key == "url" && is_repository(secret));
                 // A URL can have a password before its host.
-                let is_name = NAMING_ENTRIES.contains(&key.as_str()) && !text.contains('@');
-                if !is_name && HIDDEN_LENGTHS.contains(&text.trim().len()) {
-                    let in_json = json!(text.trim()).to_string();
-                    self.hidden.insert(in_json[1..in_json.len() - 1].to_owned());
-                    self.hidden.insert(text.trim().to_owned());
-                    self.hidden.insert(STANDARD.encode(&value.0));
+                if !is_name || text.contains('@') {
+                    self.hide(&text);
+                }
+            }
+            if let Ok(cluster) = Cluster::read(secret) {
+                for text in cluster.config.values().filter_map(Value::as_str) {
+                    self.hide(text);
                 }
             }
         }
         self.add(&format!("{side}/secrets"), &json!(listed));
+    }
+
+    /// Has a value removed from all files: as it is, as JSON escapes it, and in base64.
+    fn hide(&mut self, value: &str) {
+        let text = value.trim();
+        if HIDDEN_LENGTHS.contains(&text.len()) {
+            let quoted = json!(text).to_string();
+            self.hidden.extend([
+                text.to_owned(),
+                quoted[1..quoted.len() - 1].to_owned(),
+                STANDARD.encode(value),
+            ]);
+        }
     }
 
     fn add_settings(&mut self, side: &str, facts: &Facts) {
@@ -136,8 +160,8 @@ impl Bundle {
         let settings = json!({"kubernetes": kubernetes, "options": options, "connections": facts.probes, SETTINGS: argocd});
         self.add(&format!("{side}/settings"), &settings);
 
-        for (name, map) in facts.config_maps.iter().flatten().filter(|(name, _)| name.starts_with("tiphys-"))
-        {
+        let is_own = |name: &str| OWN_CONFIG_MAPS.iter().any(|prefix| name.starts_with(prefix));
+        for (name, map) in facts.config_maps.iter().flatten().filter(|(name, _)| is_own(name)) {
             self.add(&format!("{side}/configmaps/{name}"), &json!(map.data));
         }
     }
@@ -179,9 +203,11 @@ impl Bundle {
             .match_kind(MatchKind::LeftmostLongest)
             .build(&self.hidden)
             .map_err(io::Error::other)?;
+        let helm_commands = Regex::new(HELM_COMMAND).map_err(io::Error::other)?;
         let masks = vec!["***"; self.hidden.len()];
         let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
         for (path, text) in self.files {
+            let text = helm_commands.replace_all(&text, "helm template ***$1");
             let text = secrets.replace_all(&text, &masks);
             let mut header = tar::Header::new_gnu();
             header.set_size(text.len() as u64);

@@ -42,7 +42,10 @@ async fn remedy_for_the_server_fits_its_installer() {
     for (patch, remedy) in [
         (json!({}), "kustomization.yaml: patches: "),
         (of_helm("cd"), r#"server: {extraArgs: ["--redis=argocd-agent-redis-proxy:6379"]}"#),
-        (of_operator("server"), "ArgoCD resource gitops: spec: {server: {extraCommandArgs: "),
+        (
+            of_operator("server"),
+            "ArgoCD resource gitops, keeping the entries that the list has: spec: {server: {extraCommandArgs: ",
+        ),
     ] {
         let world = sound().await;
         world.act(Change(Control, "ConfigMap", PARAMS, json!({"data": {"redis.server": null}}))).await;
@@ -124,10 +127,13 @@ async fn bundle_has_no_value_of_a_secret() {
     let mut settings = named("ConfigMap", "argocd-cm");
     settings["data"] = json!({"oidc.config": "clientSecret: hunter2-sso"});
     world.act(Create(Control, "ConfigMap", settings)).await;
+    let mut values = named("ConfigMap", "tiphys-principal-values");
+    values["data"] = json!({"values.yaml": "hunter2-flux"});
+    world.act(Create(Control, "ConfigMap", values)).await;
     let mut failing = application(json!({}));
     failing["spec"]["source"]["helm"] = json!({"values": "password: hunter2-values"});
-    failing["status"] =
-        json!({"conditions": [{"type": "ComparisonError", "message": "hunter2\"x is wrong"}]});
+    let message = "`helm template . --set a=\"b` hunter2-set` failed: hunter2\"x is wrong";
+    failing["status"] = json!({"conditions": [{"type": "ComparisonError", "message": message}]});
     world.act(Create(Control, "application", failing)).await;
 
     let control = gather::control_plane(&world.control, &OwnOptions::default()).await.unwrap();
@@ -146,4 +152,13 @@ async fn bundle_has_no_value_of_a_secret() {
         assert!(text.contains(kept), "{kept}: {text}");
     }
     assert!(!text.contains("hunter2") && !text.contains("PRIVATE KEY"), "{text}");
+}
+
+#[tokio::test]
+async fn moved_secret_with_its_old_token_is_an_error() {
+    let world = sound().await;
+    let direct = json!({"data": {"config": b64(br#"{"bearerToken": "of the cluster"}"#)}});
+    world.act(Change(Control, "secret", "cluster-edge-1", direct)).await;
+    let [finding] = world.findings(false).await.try_into().unwrap();
+    assert!(finding.severity == Severity::Error && finding.remedy.contains("config: null"), "{finding:?}");
 }
