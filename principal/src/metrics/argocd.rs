@@ -246,9 +246,10 @@ impl ArgoCdMetrics {
             if let Some(server) = reported.get(&agent) {
                 set_application(&self.info, &self.conditions, &object, server);
                 self.application_labels.set(&[namespace, name, project], object.metadata.labels.as_ref());
-                // `increase` does not see the first value of a series. Without this 0, it would miss a failure after each move of
-                // the agent to another replica.
-                if let Some(phase) = application.operation_phase().filter(OperationPhase::has_failed) {
+                // `increase` does not see the first value of a series. Without this 0, it would miss the first failure after each
+                // move of the agent to another replica.
+                let last = application.operation_phase().filter(OperationPhase::has_failed);
+                for phase in last.into_iter().chain([OperationPhase::Failed]) {
                     self.syncs.with_label_values(&[
                         namespace,
                         name,

@@ -13,7 +13,7 @@ The principal serves `/metrics` on port 8000 and the agent on port 8181, in Prom
 the port. Durations are in seconds and timestamps in Unix seconds, except for `principal_agent_avg_connection_time`, which is in
 minutes as in argocd-agent. Metrics without the prefix `tiphys_` have the same name, labels and type as in argocd-agent, so its
 dashboards keep working. `argocd_app_*` and `argocd_cluster_*` are those of Argo CD's application controller: each cluster is reported
-by one principal, and `--argocd-metrics=false` turns them off. Its other metrics, such as `argocd_app_sync_total` and `argocd_app_labels`,
+by one principal, and `--argocd-metrics=false` turns them off. Its other metrics, such as `argocd_app_reconcile`,
 exist only on the clusters.
 
 Label values are bounded: kinds, verbs and causes are fixed sets, versions are shortened, and other values from peers become
