@@ -6,12 +6,13 @@ use serde_json::Value;
 use tiphys_admin::agent_registry;
 use tiphys_core::security::blocklist::Revoked;
 use tiphys_core::security::pki::Certificate;
-use tiphys_kube::cluster_secret::{self, Cluster};
+use tiphys_kube::cluster_secret::Cluster;
 use tiphys_kube::credentials::pem_bundle;
 use tiphys_model::AgentName;
 
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::blocklist::{add, keys, of_agent, patch, read};
+use crate::operator::cluster_secrets::cluster_secret_of;
 use crate::operator::selection::registered;
 use crate::operator::standby::check_role;
 use crate::operator::{DryRun, Site, Targets, names, write};
@@ -195,7 +196,7 @@ async fn refuse_ca_in_use(revoked: &[Revoked], site: &Site) -> Result<(), Failur
 async fn warn_if_argo_cd_is_blocked(revoked: &[Revoked], site: &Site) {
     for entry in revoked {
         let Revoked::Agent(agent, _) = entry else { continue };
-        let secret = write::read(site, &cluster_secret::name(agent)).await.ok().flatten();
+        let secret = cluster_secret_of(site, agent).await.ok();
         let cluster = secret.and_then(|secret| Cluster::read(&secret).ok());
         let certificate = cluster.and_then(|cluster| cluster.certificate());
         if certificate.is_some_and(|certificate| entry.includes(&(&certificate).into())) {

@@ -174,7 +174,7 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<
         output::say("Run this against the cluster. It also installs Argo CD, if the cluster has none:\n");
         output::line(&format!("{script} &&"))?;
     } else {
-        output::say("On the cluster, which needs Argo CD, run:\n");
+        output::say("On the cluster, which needs Argo CD (see --argocd-manifests), run:\n");
     }
     output::line(&install.command())
 }
@@ -224,7 +224,10 @@ async fn check_name(site: &Site, agent: &AgentName) -> Result<(), Failure> {
         output::say(&format!("warning: {warning}"));
     }
     check_no_machine(site, agent).await?;
-    own_secret(site, agent).await.map(drop)
+    if own_secret(site, agent).await?.is_some() {
+        output::say("note: this cluster is known; to keep its agent's role, leave resourceProxy.role out");
+    }
+    Ok(())
 }
 
 /// Creates the namespace for the agent's Applications at the control plane, unless it exists. With `dry_run`, the API server

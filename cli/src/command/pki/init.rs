@@ -20,6 +20,9 @@ use crate::output;
 /// The default lifetime of a CA in days, which is the same as in argocd-agentctl.
 pub(super) const CA_DAYS: u32 = 3650;
 
+const LOST_CA: &str = "restore the CA from a backup, or follow \"Lost CA\" in the manual. To start over without the agents, delete \
+                       the Secrets argocd-agent-principal-tls and argocd-agent-resource-proxy-tls, and run `tiphys pki init --dns NAME`";
+
 #[derive(Debug, Args)]
 pub(crate) struct Init {
     /// DNS names at which agents reach the principal, separated by commas. Also creates the certificates of principal and
@@ -76,8 +79,7 @@ async fn check_ca_not_lost(site: &Site) -> Result<(), Failure> {
     }
     let what =
         format!("Secret {}/{} is lost, and a new CA would lock out all agents", site.namespace, names::CA);
-    Err(Failure::new(what)
-        .remedy("restore the CA from a backup; to start over, run `tiphys pki init --dns NAME` yourself"))
+    Err(Failure::new(what).remedy(LOST_CA))
 }
 
 impl Init {
@@ -152,8 +154,7 @@ async fn create_missing(site: &Site, options: &Init, hosts: &[String]) -> Result
         if let Some(TlsServer { secret_name, .. }) = present.first() {
             let what =
                 format!("Secret {}/{secret_name} exists, but not its CA in {}", site.namespace, names::CA);
-            return Err(Failure::new(what)
-                .remedy("restore the CA from a backup; to start over, delete the other Secret, too"));
+            return Err(Failure::new(what).remedy(LOST_CA));
         }
         let ca = options.new_ca()?;
         secrets.push(ca_secret(Some(&ca)));

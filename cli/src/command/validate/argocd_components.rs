@@ -36,6 +36,14 @@ fn check_redis_of_server(findings: &mut Findings<'_>) {
     let remedy =
         remedy::server_argument(facts, &format!("--redis={}", proxy.map_or(REDIS_PROXY, String::as_str)));
 
+    if facts.container(SERVER).is_some_and(|server| !flag_values(server, "--sentinel").is_empty()) {
+        let what = "Argo CD's server has --sentinel, and so does not use the Redis proxy";
+        findings.warn(
+            Check::RedisServer,
+            what,
+            "remove that flag, and let Argo CD reach Redis through HAProxy",
+        );
+    }
     let is_bare_name = !address.contains('.') && facts.component(SERVER).is_some();
     if is_bare_name && proxy.is_some() && facts.local_service(address).is_none() {
         let what = format!("Argo CD's server asks {address}, which is no Service, so no resource tree opens");

@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
 use tiphys_core::process::options::duration;
 use tiphys_core::security::pki::{Certificate, Purpose, Usage, VerifyError, verify_chain};
+use tiphys_core::security::token;
 use tiphys_kube::cluster_secret::{Cluster, InvalidSecret, awaits_credentials};
 use tiphys_model::AgentName;
 use tiphys_model::argocd::annotation::SKIP_RECONCILE;
@@ -18,6 +19,7 @@ use super::check::Check;
 use super::finding::Findings;
 use super::material::{Trust, check_not_blocked, check_trusted, check_validity};
 use super::snapshot::{ControlPlane, is_cluster};
+use crate::operator::shell;
 
 /// The certificates of the control plane that cluster Secrets must fit, in PEM. Each is `None` if it is not known.
 #[derive(Clone, Copy)]
@@ -117,7 +119,7 @@ fn check_agent_label<'a>(
         (Some(agent), Some(other)) if other != agent => {
             let what = format!("{at}: the server names agent {other}, the label {agent}");
             // If the Secret is named after the agent, its server was changed. Otherwise it is a copy with a stale label.
-            let remedy = if name == format!("cluster-{agent}") {
+            let remedy = if name.ends_with(&format!("cluster-{agent}")) {
                 format!("`agent reconfigure {agent} --resource-proxy-server HOST:PORT`")
             } else {
                 format!("kubectl -n {namespace} label --overwrite secret {name} {AGENT_NAME}={other}")
@@ -180,6 +182,14 @@ fn check_secret(
             ),
         );
         return;
+    }
+    if cluster.certificate().is_none()
+        && cluster.token().is_some_and(|text| !token::is_for_resource_proxy(text))
+    {
+        let kubectl = shell::kubectl(&findings.facts.access, namespace);
+        let what = format!("{at} still has the cluster's own token, so the principal adds no credentials");
+        let remedy = format!("{kubectl} patch secret {name} --patch 'data: {{config: null}}'");
+        return findings.error(Check::ClusterConfig, what, remedy);
     }
     check_server(findings, agent, &at, &cluster, certificates.proxy);
     check_credentials(findings, agent, &at, &cluster, certificates);

@@ -46,9 +46,10 @@ fn diagnose(facts: &Facts, part: Part, probe: &Probe) -> (String, String) {
         return (cause.to_owned(), format!("{kubectl} rollout restart deployment {deployment}"));
     }
     if facts.local_service(&probe.address).is_none() {
-        let remedy =
-            "allow that address in the chart's networkPolicy.extraEgress, and check the options for TLS";
-        return ("the address is no Service of this namespace".to_owned(), remedy.to_owned());
+        let port = probe.address.rsplit(':').next().unwrap_or_default();
+        let rule = format!("networkPolicy: {{extraEgress: [{{ports: [{{port: {port}}}]}}]}}");
+        let cause = "it is outside this namespace, so it needs a rule in the NetworkPolicy, and perhaps TLS";
+        return (cause.to_owned(), format!("add this to the values of the {}'s chart: {rule}", part.name()));
     }
     let admit = match probe.service {
         Redis => Change::AdmitToRedis,

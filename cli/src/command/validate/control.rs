@@ -27,7 +27,7 @@ use crate::operator::installation::Part;
 use crate::operator::names;
 
 const CA: SecretRemedies = SecretRemedies {
-    make: "pki init",
+    make: "pki init --only-first-ca",
     remake: "`pki renew`, if only its dates are wrong; otherwise `pki init --force`, and then issue all certificates again, \
              because the old ones become invalid",
 };

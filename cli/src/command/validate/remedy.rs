@@ -13,13 +13,16 @@ pub(super) fn server_argument(facts: &Facts, argument: &str) -> String {
         return format!("start Argo CD's server with {argument}");
     };
     let entry = json!(argument);
+    let keeping = "keeping the entries that the list has";
     match &server.installer {
         Installer::Helm { .. } | Installer::RenderedChart => {
-            format!("add this to the values of Argo CD's Helm chart: server: {{extraArgs: [{entry}]}}")
+            format!(
+                "add this to the values of Argo CD's Helm chart, {keeping}: server: {{extraArgs: [{entry}]}}"
+            )
         }
         Installer::Operator { instance } => {
             format!(
-                "add this to the ArgoCD resource {instance}: spec: {{server: {{extraCommandArgs: [{entry}]}}}}"
+                "add this to the ArgoCD resource {instance}, {keeping}: spec: {{server: {{extraCommandArgs: [{entry}]}}}}"
             )
         }
         Installer::Manifests => {

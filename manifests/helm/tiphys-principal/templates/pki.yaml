@@ -28,11 +28,13 @@ They are no part of the release, so neither a prune nor an uninstall deletes the
 */ -}}
 {{- if and .Values.host (ne (include "tiphys-principal.param" (list . "principal.ha-preferred-role")) "replica") }}
 {{- $name := include "tiphys-principal.pki.name" . }}
+{{- if not .Values.rbac.create }}
+{{- fail "host needs rbac.create for its Job: leave it out, and run `tiphys pki init --dns HOST` yourself" }}
+{{- end }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   {{- include "tiphys-principal.pki.metadata" (list . -1) | nindent 2 }}
-{{- if .Values.rbac.create }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -54,7 +56,6 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
 subjects:
   - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace }}}
-{{- end }}
 {{- if .Values.networkPolicy.enabled }}
 ---
 apiVersion: networking.k8s.io/v1

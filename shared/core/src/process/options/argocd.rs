@@ -26,7 +26,7 @@ impl ArgoCdService {
         let name = address.split(['.', ':']).next().unwrap_or_default();
         match self {
             // The Argo CD operator gives the proxy the second name.
-            Self::Redis => name.contains("redis-proxy") || name.ends_with("principal-redisproxy"),
+            Self::Redis => name.contains("-redis-proxy") || name.ends_with("principal-redisproxy"),
             Self::RepoServer => name.ends_with("agent-repo-server"),
         }
     }
@@ -80,6 +80,7 @@ mod tests {
             (default, Some("dns:///cache:6380\n"), "argocd", "cache:6380"),
             (default, Some("argocd-agent-redis-proxy:6379"), "argocd", default),
             (default, Some("hub-redis-proxy.argocd.svc:6379"), "argocd", default),
+            (default, Some("redis-proxy.cache:6379"), "argocd", "redis-proxy.cache:6379"),
             (default, Some("no address"), "argocd", default),
             ("none", Some("cache:6379"), "other", "none"),
         ] {

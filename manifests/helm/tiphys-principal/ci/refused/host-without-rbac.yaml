@@ -1,0 +1,3 @@
+# host needs rbac.create
+host: principal.example.com
+rbac: {create: false}
