@@ -33,9 +33,9 @@ deploy_database
 eventually says '^200 ClusterRole 200 CustomResourceDefinition 200 Database 200 Pod 200 Role 403 Secret$' open_nodes database
 says '^(403 [A-Za-z]+ ?){6}$' open_nodes database DELETE
 
-step "validate names a NetworkPolicy and a wrong address, and its remedies work"
+step "validate names a wrong password and a wrong address, and its remedies work"
 # Otherwise each `helm upgrade --wait` would take a minute.
-agent --set updateStrategy.minReadySeconds=0,networkPolicy.argocdRedis=false,resourceProxy.role=view
+agent --set updateStrategy.minReadySeconds=0,argocd.redisSecret.name=mistyped,resourceProxy.role=view
 paste_remedy redis-unreachable
 principal --set params.principal.redis.server.address=mistyped:6379
 paste_remedy redis-unreachable

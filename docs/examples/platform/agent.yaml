@@ -32,7 +32,7 @@ spec:
               agent.destination-based-mapping: true
             rbac: {scope: cluster}
             resourceProxy:
-              role: view
+              role: read
               # With these, the control plane can repair Argo CD's application controller, which cannot repair itself.
               rules:
                 - {apiGroups: [apps], resources: [statefulsets], resourceNames: [argocd-application-controller], verbs: [patch]}
