@@ -278,7 +278,7 @@ impl Install<'_> {
             shell::helm_target(self.cluster, self.namespace),
         ];
         let mut set = |flag: &str, key: &str, value: &str| {
-            lines.push(format!("{flag} {}", shell::helm_value(key, value)))
+            lines.push(format!("{flag} {}", shell::helm_value(key, value)));
         };
         if let Some(image) = &self.image {
             set("--set-string", "image.repository", image.repository);

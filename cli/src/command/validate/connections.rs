@@ -110,7 +110,8 @@ fn address_of(facts: &Facts, client: &Component, service: ArgoCdService) -> Opti
         Redis => (REDIS_ADDRESS, &["-redis-ha-haproxy:6379", "-redis:6379"][..]),
         RepoServer => (REPO_SERVER_ADDRESS, &["-repo-server:8081"][..]),
     };
-    let address = facts.values_of(Some(&client.container), option).pop().unwrap_or(service.default_address());
+    let address =
+        facts.values_of(Some(&client.container), option).pop().unwrap_or_else(|| service.default_address());
     if !service.is_served_by_tiphys(address) {
         return Some(address.to_owned());
     }
