@@ -220,8 +220,11 @@ impl Installed {
             let value = match (variable.value, variable.value_from) {
                 (Some(value), _) => Some(value),
                 (None, Some(EnvVarSource { config_map_key_ref: Some(from), .. })) => {
-                    let map = config_maps.get(&from.name).await.unwrap();
-                    map.data.and_then(|data| data.get(&from.key).cloned())
+                    let map = config_maps.get_opt(&from.name).await.unwrap();
+                    let value = map.and_then(|map| map.data?.remove(&from.key));
+                    // The kubelet would not start the container.
+                    assert!(value.is_some() || from.optional == Some(true), "{from:?} is missing");
+                    value
                 }
                 // The variables for Redis come from a Secret that these tests do not have.
                 _ => None,
