@@ -29,8 +29,10 @@ impl ArgoCdCore {
         let names = [argocd::SERVER, argocd::CONTROLLER];
         let version = names.into_iter().find_map(|name| components.get(name)?.version.as_deref());
         let manifests = match given {
-            Some(given) => Some(given).filter(|given| given != "none")?,
-            None => manifests_url(version.filter(|_| namespace == NAMESPACE)?),
+            Some(given) if given == "none" => return None,
+            Some(given) => given,
+            None if namespace == NAMESPACE => manifests_url(version?),
+            None => return None,
         };
         let minor = version.and_then(MinorVersion::parse);
         Some(Self { manifests, needs_key: minor.is_some_and(|minor| minor < RUNS_WITHOUT_KEY_SINCE) })

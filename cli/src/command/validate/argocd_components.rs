@@ -25,6 +25,7 @@ pub(super) fn check(findings: &mut Findings<'_>, control: &ControlPlane) {
     if control.options.redis_proxy && facts.config_maps.is_some() {
         check_redis_of_server(findings);
     }
+    check_compression(findings);
     check_metric_labels(findings);
 }
 
@@ -52,6 +53,16 @@ fn check_redis_of_server(findings: &mut Findings<'_>) {
         let what =
             format!("Argo CD's server reads only {address}, so the trees of agents' Applications stay empty");
         findings.warn(Check::RedisServer, what, remedy);
+    }
+}
+
+fn check_compression(findings: &mut Findings<'_>) {
+    let facts = findings.facts;
+    let expected = facts.redis_compression(SERVER);
+    if facts.config_maps.is_some() && facts.option("redis-compression-type").is_some_and(|own| own != expected) {
+        let what = format!("only Argo CD has redis.compression {expected}, so it shows no cluster's state");
+        let change = Change::Parameter { key: "redis.compression.type", value: expected.to_owned() };
+        findings.warn(Check::RedisCompression, what, remedy::of_tiphys(facts, Part::Principal, &[change]));
     }
 }
 

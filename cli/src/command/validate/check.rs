@@ -130,6 +130,8 @@ pub(in crate::command) enum Check {
     RedisServer,
     /// The running principal or agent cannot use Argo CD's Redis, because of its address, its password or a NetworkPolicy.
     RedisUnreachable,
+    /// The principal or a cluster's Argo CD has another `redis.compression` than Argo CD's server.
+    RedisCompression,
     /// The running principal cannot connect to Argo CD's repo-server.
     RepoServerUnreachable,
     /// Argo CD's controller exports labels of Applications or clusters as metrics, and the principal does not.

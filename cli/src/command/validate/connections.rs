@@ -45,17 +45,24 @@ fn diagnose(facts: &Facts, part: Part, probe: &Probe) -> (String, String) {
         let cause = "the password may have changed since its pod has started";
         return (cause.to_owned(), format!("{kubectl} rollout restart deployment {deployment}"));
     }
-    if facts.local_service(&probe.address).is_none() {
+    let Some((service, _port)) = facts.local_service(&probe.address).and_then(|found| found.split_once(':')) else {
         let port = probe.address.rsplit(':').next().unwrap_or_default();
         let rule = format!("networkPolicy: {{extraEgress: [{{ports: [{{port: {port}}}]}}]}}");
         let cause = "it is outside this namespace, so it needs a rule in the NetworkPolicy, and perhaps TLS";
         return (cause.to_owned(), format!("add this to the values of the {}'s chart: {rule}", part.name()));
+    };
+    // Argo CD's manifests, its chart and its operator name a Service like its Deployment.
+    if facts.stopped.contains(service) {
+        return ("it is scaled to 0".to_owned(), remedy::scale_up(facts, service));
+    }
+    if let Some(stuck) = facts.stuck_pods.iter().find(|stuck| stuck.pod.starts_with(service)) {
+        return (stuck.to_string(), stuck.remedy());
     }
     let admit = match probe.service {
         Redis => Change::AdmitToRedis,
         RepoServer => Change::AdmitToRepoServer,
     };
-    let cause = "if its pod runs and both sides agree on TLS, a NetworkPolicy blocks the connection";
+    let cause = "a NetworkPolicy blocks the connection, unless only one side uses TLS";
     (cause.to_owned(), remedy::of_tiphys(facts, part, &[admit]))
 }
 

@@ -15,7 +15,6 @@ use tiphys_principal::routing::{Destination, Rule};
 use super::check::Check;
 use super::finding::{Affected, Findings};
 use super::snapshot::{ControlPlane, Facts, NAMESPACES, is_cluster};
-use super::versions::version_of;
 use crate::operator::argocd::CONTROLLER;
 
 /// The first version of Argo CD that obeys `skip-reconcile` on a cluster Secret.
@@ -49,7 +48,7 @@ impl<'a> Controller<'a> {
     fn new(facts: &'a Facts, container: &Container) -> Self {
         let namespaces = facts.values_of(Some(container), NAMESPACES).join(",");
         let patterns = namespaces.split(',').filter_map(|text| NamePattern::new(text.trim()).ok());
-        let version = version_of(container);
+        let version = facts.version(CONTROLLER);
         Self {
             namespace: &facts.namespace,
             other_namespaces: patterns.collect(),

@@ -40,6 +40,7 @@ pub(super) fn check(edge: &Edge, control: &ControlPlane, now: Timestamp) -> Vec<
         return findings.all;
     }
     check_components(&mut findings);
+    check_compression(&mut findings, control);
     connections::check(&mut findings, Part::Agent);
 
     let Some(options) = &edge.options else { return findings.all };
@@ -69,6 +70,19 @@ pub(super) fn check(edge: &Edge, control: &ControlPlane, now: Timestamp) -> Vec<
         ),
     }
     findings.all
+}
+
+/// The compression is a part of each key in Redis, so Argo CD's server finds only the entries that have its own.
+fn check_compression(findings: &mut Findings<'_>, control: &ControlPlane) {
+    let here = findings.facts.redis_compression(CONTROLLER);
+    let there = control.facts.redis_compression(SERVER);
+    if findings.facts.config_maps.is_some() && control.facts.config_maps.is_some() && here != there {
+        findings.warn(
+            Check::RedisCompression,
+            format!("redis.compression is {here}, and {there} at the control plane, so no tree opens"),
+            "remove that setting from Argo CD on both sides, and restart its components",
+        );
+    }
 }
 
 /// Reports an error if the agent's cluster does not run Argo CD's application controller, and a warning if it runs Argo CD's

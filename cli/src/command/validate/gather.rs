@@ -249,8 +249,8 @@ async fn facts(site: &Site) -> Result<Facts, Failure> {
     Ok(facts)
 }
 
-/// Records the pods of Tiphys and Argo CD in a namespace that should run and do not, and the Deployments whose pods the
-/// API server refuses to create.
+/// Records the pods of Tiphys and Argo CD in a namespace that should run and do not, and the Deployments that are scaled
+/// to 0, or whose pods the API server refuses to create.
 async fn add_stuck_pods(site: &Site, namespace: &str, facts: &mut Facts) -> Result<(), Failure> {
     let api = Api::<Pod>::namespaced(site.client.clone(), namespace);
     let pods = list_built_in(&format!("the pods of namespace {namespace}"), &api, &mut facts.unseen).await?;
@@ -268,7 +268,12 @@ async fn add_stuck_pods(site: &Site, namespace: &str, facts: &mut Facts) -> Resu
     let ours = deployments.iter().flatten().filter(|deployment| {
         is_ours(deployment.labels(), deployment.spec.as_ref().and_then(|spec| spec.template.spec.as_ref()))
     });
-    facts.refused_pods.extend(ours.filter_map(refusal));
+    for deployment in ours {
+        facts.refused_pods.extend(refusal(deployment));
+        if deployment.spec.as_ref().is_some_and(|spec| spec.replicas == Some(0)) {
+            facts.stopped.insert(deployment.name_any());
+        }
+    }
     Ok(())
 }
 

@@ -37,6 +37,11 @@ pub(super) fn server_argument(facts: &Facts, argument: &str) -> String {
     }
 }
 
+/// Says how to start a Deployment that is scaled to 0.
+pub(super) fn scale_up(facts: &Facts, deployment: &str) -> String {
+    format!("{} scale deployment {deployment} --replicas 1", shell::kubectl(&facts.access, &facts.namespace))
+}
+
 /// A change of the principal's or the agent's installation.
 pub(super) enum Change {
     /// Sets a key of the ConfigMap with the options, which is given without `principal.` or `agent.`.

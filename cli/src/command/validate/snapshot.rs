@@ -36,6 +36,8 @@ pub(super) struct ComponentOption {
 
 pub(super) const REDIS_ADDRESS: ComponentOption =
     ComponentOption { flag: "--redis", variables: &["REDIS_SERVER"], key: "redis.server" };
+const REDIS_COMPRESSION: ComponentOption =
+    ComponentOption { flag: "--redis-compress", variables: &["REDIS_COMPRESSION"], key: "redis.compression" };
 pub(super) const REPO_SERVER_ADDRESS: ComponentOption = ComponentOption {
     flag: "--repo-server",
     variables: &["ARGOCD_APPLICATION_CONTROLLER_REPO_SERVER", "ARGOCD_SERVER_REPO_SERVER"],
@@ -74,10 +76,12 @@ pub(super) struct Facts {
     pub(super) services: BTreeSet<String>,
     /// The workload of the principal or agent, which is empty if none was found.
     pub(super) installation: Installation,
-    /// Its options, without the values of secret ones.
+    /// The options of the principal or agent, without the values of secret ones.
     pub(super) options: Vec<Setting>,
-    /// The different results with which its running processes have tried Argo CD's services.
+    /// The different results with which the running principals or agents have tried Argo CD's services.
     pub(super) probes: Vec<Probe>,
+    /// The names of the Deployments of Tiphys and Argo CD that are scaled to 0.
+    pub(super) stopped: BTreeSet<String>,
     /// The user's kubeconfig and context for this cluster.
     pub(super) access: Access,
     /// The version of Kubernetes, or `None` if the API server does not tell it.
@@ -172,6 +176,16 @@ impl Facts {
         self.component(component).map(|component| &component.container)
     }
 
+    /// Returns the version of Argo CD that a component runs, if that is known.
+    pub(super) fn version(&self, component: &str) -> Option<MinorVersion> {
+        MinorVersion::parse(self.component(component)?.version.as_deref()?)
+    }
+
+    /// Returns the compression with which a component of Argo CD reads and writes its caches in Redis.
+    pub(super) fn redis_compression(&self, component: &str) -> &str {
+        self.values_of(self.container(component), REDIS_COMPRESSION).pop().unwrap_or("gzip")
+    }
+
     /// Returns the values that a container of Argo CD has for an option: those of its flag, or else that of its variable. If the
     /// container is unknown, the value in [`PARAMS`] counts.
     pub(super) fn values_of<'a>(
@@ -201,8 +215,10 @@ impl Facts {
         let (host, port) = address.rsplit_once(':')?;
         let mut labels = host.split('.');
         let name = labels.next()?;
-        let is_here = labels.next().is_none_or(|namespace| namespace == self.namespace);
-        self.services.get(&format!("{name}:{port}")).filter(|_| is_here)
+        if labels.next().is_some_and(|namespace| namespace != self.namespace) {
+            return None;
+        }
+        self.services.get(&format!("{name}:{port}"))
     }
 
     pub(super) fn is_same_address(&self, one: &str, other: &str) -> bool {

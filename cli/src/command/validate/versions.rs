@@ -4,11 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::Container;
 use tiphys_admin::agent_registry::{self, Entries};
 use tiphys_model::AgentName;
 use tiphys_model::text::counted;
-use tiphys_model::versions::{MinorVersion, argocd_version};
+use tiphys_model::versions::MinorVersion;
 
 use super::check::Check;
 use super::finding::Findings;
@@ -22,11 +21,6 @@ const OLDEST_KUBERNETES: MinorVersion = MinorVersion { major: 1, minor: 27 };
 /// The remedy for a cluster without Git access whose Argo CD differs from the control plane's.
 pub(super) const SAME_VERSION: &str =
     "run the same minor version on both sides, and upgrade the control plane first";
-
-/// Returns the version of Argo CD that a container runs, or `None` if its image does not tell.
-pub(super) fn version_of(container: &Container) -> Option<MinorVersion> {
-    MinorVersion::parse(argocd_version(container.image.as_deref()?)?)
-}
 
 /// A version on a cluster that Tiphys does not support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,7 +69,7 @@ impl Unsupported {
 /// Checks the cluster that `validate` has read, which is the control plane or an agent's.
 pub(super) fn check_cluster(findings: &mut Findings<'_>) {
     let facts = findings.facts;
-    let argocd = [CONTROLLER, REPO_SERVER].into_iter().find_map(|name| version_of(facts.container(name)?));
+    let argocd = [CONTROLLER, REPO_SERVER].into_iter().find_map(|name| facts.version(name));
     for unsupported in Unsupported::find(argocd, facts.kubernetes) {
         unsupported.report(findings, "this cluster");
     }
@@ -85,7 +79,7 @@ pub(super) fn check_cluster(findings: &mut Findings<'_>) {
 /// finding.
 pub(super) fn check_fleet(findings: &mut Findings<'_>, control: &ControlPlane) {
     let mapping = control.mapping();
-    let repo_server = control.facts.container(REPO_SERVER).and_then(version_of);
+    let repo_server = control.facts.version(REPO_SERVER);
     let mut unsupported: BTreeMap<Unsupported, Vec<AgentName>> = BTreeMap::new();
     let mut without_git: BTreeMap<MinorVersion, Vec<AgentName>> = BTreeMap::new();
     for (agent, entry) in registered(control) {

@@ -14,7 +14,7 @@ use super::check::Check;
 use super::controller::applications_of_agents;
 use super::finding::{Affected, Findings};
 use super::snapshot::{ControlPlane, Facts, PARAMS, REPO_SERVER_ADDRESS, is_repository};
-use super::versions::{SAME_VERSION, version_of};
+use super::versions::SAME_VERSION;
 use crate::operator::argocd::{CONTROLLER, Component, REPO_SERVER};
 
 /// The name of the Service in front of the agent's port for manifests.
@@ -136,8 +136,8 @@ fn check_controller(findings: &mut Findings<'_>, port: u16) {
 /// error if one of them is too old for an AppProject of the cluster. Nothing is checked unless both images name a version.
 fn check_versions(findings: &mut Findings<'_>, control: &Facts) {
     let facts = findings.facts;
-    let Some(controller) = facts.container(CONTROLLER).and_then(version_of) else { return };
-    let Some(repo_server) = control.container(REPO_SERVER).and_then(version_of) else { return };
+    let Some(controller) = facts.version(CONTROLLER) else { return };
+    let Some(repo_server) = control.version(REPO_SERVER) else { return };
     let versions = format!(
         "the cluster's controller has Argo CD {controller}, and the control plane's repo-server {repo_server}"
     );

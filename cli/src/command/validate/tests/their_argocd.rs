@@ -28,13 +28,17 @@ fn of_operator(component: &str) -> Value {
 
 /// Returns the only finding for a principal whose connection has failed.
 async fn diagnosis(world: &World, service: ArgoCdService, address: &str, is_login_refused: bool) -> Finding {
+    let [finding] = findings_with(world, service, address, is_login_refused).await.try_into().unwrap();
+    finding
+}
+
+async fn findings_with(world: &World, service: ArgoCdService, address: &str, is_login_refused: bool) -> Vec<Finding> {
     let mut control = gather::control_plane(&world.control, &OwnOptions::default()).await.unwrap();
     let error = Some("it has failed".to_owned());
     control.facts.probes = vec![Probe { service, address: address.to_owned(), error, is_login_refused }];
     let services = ["argocd-agent-redis-proxy:6379", "argocd-repo-server:8081", "cd-argocd-redis:6379"];
     control.facts.services = services.map(str::to_owned).into();
-    let [finding] = judge(&control, None, clock::now()).try_into().unwrap();
-    finding
+    judge(&control, None, clock::now())
 }
 
 #[tokio::test]
@@ -161,4 +165,25 @@ async fn moved_secret_with_its_old_token_is_an_error() {
     world.act(Change(Control, "secret", "cluster-edge-1", direct)).await;
     let [finding] = world.findings(false).await.try_into().unwrap();
     assert!(finding.severity == Severity::Error && finding.remedy.contains("config: null"), "{finding:?}");
+}
+
+#[tokio::test]
+async fn workload_without_replicas_is_named() {
+    let world = sound().await;
+    for name in ["argocd-repo-server", "argocd-agent-principal"] {
+        world.act(Change(Control, "deployment", name, json!({"spec": {"replicas": 0}}))).await;
+        let found = findings_with(&world, RepoServer, "argocd-repo-server:8081", false).await;
+        let remedy = format!("scale deployment {name} --replicas 1");
+        assert!(found.iter().any(|finding| finding.remedy.ends_with(&remedy)), "{found:?}");
+    }
+}
+
+#[tokio::test]
+async fn other_compression_is_found_on_both_sides() {
+    let world = sound().await;
+    let arguments = ["--redis=argocd-agent-redis-proxy:6379", "--redis-compress=none"];
+    let pod = json!({"spec": {"containers": [{"name": "main", "image": "argocd", "args": arguments}]}});
+    world.act(Change(Control, "deployment", "argocd-server", json!({"spec": {"template": pod}}))).await;
+    let found = world.findings(false).await;
+    assert_eq!(found.iter().filter(|finding| finding.check.id() == "redis-compression").count(), 2, "{found:?}");
 }
