@@ -2,7 +2,8 @@
 # Part of hack/kube.sh: the controllers of a cluster, and its node with containerd, kubelet, kube-proxy and CoreDNS.
 #
 # API servers and the command share a network namespace that has no way out. A bridge joins it to the namespaces of the nodes:
-# node N is 10.99.0.1N, and its pods are in 10.244.N.0/24. No setting of the machine changes. NetworkPolicies are not enforced.
+# node N is 10.99.0.1N, and its pods are in 10.244.N.0/24. No setting of the machine changes.
+# NetworkPolicies are enforced only if KUBE_ROUTER names the binary of kube-router, which needs ipset.
 
 check_machine() {
   [[ $(id -u) = 0 && -d /sys/fs/cgroup/memory ]] || {
@@ -124,6 +125,11 @@ run_node() { # NUMBER GATEWAY
   serve kubelet --kubeconfig node.kubeconfig --config kubelet.yaml --node-ip "$address"
   serve kube-proxy --kubeconfig node.kubeconfig --cluster-cidr "10.244.$1.0/24" --conntrack-max-per-core 0 --oom-score-adj 0
   serve coredns -conf Corefile
+  if [ -n "${KUBE_ROUTER:-}" ]; then
+    await kubectl get node "node-$1" --kubeconfig node.kubeconfig
+    PATH=${KUBE_ROUTER%/*}:$PATH serve kube-router --kubeconfig node.kubeconfig --service-cluster-ip-range "10.96.$1.0/24" \
+      --run-firewall --run-router=false --run-service-proxy=false
+  fi
   wait
 }
 

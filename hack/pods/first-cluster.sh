@@ -39,6 +39,16 @@ agent --set updateStrategy.minReadySeconds=0,argocd.redisSecret.name=mistyped,re
 paste_remedy redis-unreachable
 principal --set params.principal.redis.server.address=mistyped:6379
 paste_remedy redis-unreachable
+if [ -n "${KUBE_ROUTER:-}" ]; then
+  for side in agent principal; do
+    step "validate names a NetworkPolicy that shuts the $side out of Redis"
+    $side --set networkPolicy.argocdRedis=false
+    paste_remedy redis-unreachable
+  done
+  step "validate names a NetworkPolicy that shuts the principal out of the repo-server"
+  principal --set networkPolicy.argocdRepoServer=false,params.principal.compare-rollout-manifests=true
+  paste_remedy repo-server-unreachable
+fi
 tiphys validate agent --bundle "$scratch/bundle.tar.gz"
 says 'agent starts' tar --extract --to-stdout --file "$scratch/bundle.tar.gz"
 
