@@ -41,6 +41,9 @@ free_port() {
 start_api_server() { # NUMBER
   local port new=(-x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 7) own=(-CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE)
   port=$(free_port)
+  # The charts' NetworkPolicies allow only the usual ports of API servers. With nodes, this network namespace is our own.
+  local usual_ports=(6443 443)
+  [[ -z $gateway || -z ${KUBE_ROUTER:-} ]] || port=${usual_ports[$1]:?KUBE_ROUTER works with at most two clusters}
   {
     openssl req "${new[@]}" -subj "/CN=cluster-$1" -keyout ca.key -out ca.crt
     openssl req "${new[@]}" "${own[@]}" -subj /O=system:masters/CN=admin -keyout admin.key -out admin.crt
