@@ -5,6 +5,7 @@
 
 pub(crate) mod metrics;
 pub(crate) mod options;
+mod sent_trees;
 mod subscriptions;
 mod translate;
 
@@ -17,7 +18,7 @@ use tiphys_model::event::random_uuid;
 use tiphys_model::redis::{RedisAnswer, RedisCommand, RedisRequest, RedisResponse};
 use tiphys_model::timing::AGENT_RESPONSE_TIMEOUT;
 use tiphys_model::{Event, EventId, EventKind, Payload, Target};
-use tiphys_sync::redis::{self, Redis};
+use tiphys_sync::redis;
 use tiphys_sync::session::topic::{Outcome, Topic};
 use tiphys_sync::session::urgent::SendError;
 use tokio::sync::{mpsc, watch};
@@ -86,9 +87,9 @@ impl RedisProxy {
         let metrics = Arc::new(metrics);
         let workers = redis.map(|config| {
             let (get_requests, waiting) = mpsc::channel(WAITING);
-            let reads = read_all(keys.clone(), Arc::clone(&metrics), waiting, Redis::new(config.clone()));
-            context.tasks().spawn(context.stop().clone().run_until_cancelled_owned(reads));
             let subscriptions = Arc::new(Subscriptions::new(config, keys.clone(), Arc::clone(&metrics)));
+            let reads = read_all(keys.clone(), Arc::clone(&metrics), waiting, Arc::clone(&subscriptions));
+            context.tasks().spawn(context.stop().clone().run_until_cancelled_owned(reads));
             let listener = Arc::clone(&subscriptions);
             context
                 .tasks()
@@ -198,17 +199,22 @@ async fn read_all(
     keys: KeyTranslator,
     metrics: Arc<Metrics>,
     mut waiting: mpsc::Receiver<GetRequest>,
-    redis: Redis,
+    redis: Arc<Subscriptions>,
 ) {
     let requests = futures::stream::poll_fn(|context| waiting.poll_recv(context));
     requests.for_each_concurrent(READERS, |request| read(&keys, &metrics, &redis, request)).await;
 }
 
 /// Returns the value for a key of the control plane, or `None` if this cluster has none. An error is a text for the principal.
-async fn translated_value(keys: &KeyTranslator, redis: &Redis, key: &str) -> Result<Option<Vec<u8>>, String> {
+async fn translated_value(
+    keys: &KeyTranslator,
+    redis: &Subscriptions,
+    key: &str,
+) -> Result<Option<Vec<u8>>, String> {
     // The Application may not have arrived here yet.
     let Some(local) = keys.key(key).map_err(|refused| refused.to_string())? else { return Ok(None) };
-    let Some(value) = redis.get(&local).await.map_err(|error| format!("redis: {error}"))? else {
+    let Some(value) = redis.get_for_principal(&local).await.map_err(|error| format!("redis: {error}"))?
+    else {
         return Ok(None);
     };
     let keys = keys.clone();
@@ -219,7 +225,7 @@ async fn translated_value(keys: &KeyTranslator, redis: &Redis, key: &str) -> Res
 
 /// Reads one value from Redis, and sends it to the principal. If it cannot be read or is too large, the principal gets an error.
 /// A request that has waited beyond its deadline gets no answer.
-async fn read(keys: &KeyTranslator, metrics: &Metrics, redis: &Redis, request: GetRequest) {
+async fn read(keys: &KeyTranslator, metrics: &Metrics, redis: &Subscriptions, request: GetRequest) {
     let GetRequest { uuid, connection, key, until } = request;
     let count_error = || metrics.redis_proxy_errors.with_label_values(&["get"]).inc();
     if until <= Instant::now() {

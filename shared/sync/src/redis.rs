@@ -209,6 +209,12 @@ pub struct Redis {
     is_unavailable: AtomicBool,
 }
 
+impl std::fmt::Debug for Redis {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Redis").field("address", &self.config.address).finish_non_exhaustive()
+    }
+}
+
 impl Redis {
     /// Returns a client without connecting. It connects on first use.
     pub fn new(config: Config) -> Self {

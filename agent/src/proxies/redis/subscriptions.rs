@@ -7,15 +7,17 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tiphys_core::process::backoff::{Backoff, Schedule};
+use tiphys_model::cache_key::CacheKey;
 use tiphys_model::redis::RedisAnswer;
 use tiphys_model::timing::REDIS_SUBSCRIPTION_TTL;
-use tiphys_sync::redis::{Config, Error, Subscriber};
+use tiphys_sync::redis::{Config, Error, Redis, Subscriber};
 use tiphys_sync::session::pump::Outgoing;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::event;
 use super::metrics::Metrics;
+use super::sent_trees::{SentTrees, TreeVersion};
 use super::translate::{KeyTranslator, LocalKey, Refused};
 
 /// How often expired subscriptions are removed.
@@ -23,10 +25,13 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The most subscriptions that the principal may have in all, which bounds the agent's memory. Further ones are refused.
 const MAX_SUBSCRIPTIONS: usize = 16 * 1024;
 
-/// The principal's subscriptions to channels of this cluster's Redis, and the one connection that serves them.
+/// The principal's subscriptions to channels of this cluster's Redis, and the trees that it has read under them.
 #[derive(Debug)]
 pub(super) struct Subscriptions {
     redis: Config,
+    /// The connection for reading values, which the one with the subscriptions cannot do.
+    values: Redis,
+    sent: Mutex<SentTrees>,
     keys: KeyTranslator,
     metrics: Arc<Metrics>,
     listeners: Mutex<SubscriptionTable>,
@@ -53,7 +58,25 @@ struct Subscription {
 
 impl Subscriptions {
     pub(super) fn new(redis: Config, keys: KeyTranslator, metrics: Arc<Metrics>) -> Self {
-        Self { redis, keys, metrics, listeners: Mutex::default(), changed: Notify::new() }
+        let values = Redis::new(redis.clone());
+        Self {
+            redis,
+            values,
+            sent: Mutex::default(),
+            keys,
+            metrics,
+            listeners: Mutex::default(),
+            changed: Notify::new(),
+        }
+    }
+
+    /// Reads a key of this cluster. If it is that of a resource tree, this notes the value that the principal gets.
+    pub(super) async fn get_for_principal(&self, key: &str) -> Result<Option<Vec<u8>>, Error> {
+        let value = self.values.get(key).await?;
+        if let Some(channel) = CacheKey::parse(key).and_then(|key| key.tree_channel()) {
+            self.sent.lock().record(&channel, TreeVersion::new(key, value.as_deref()));
+        }
+        Ok(value)
     }
 
     /// Postpones the expiry of a connection's subscriptions. It is called for each ping of that connection.
@@ -116,6 +139,7 @@ impl Subscriptions {
         loop {
             let wanted: BTreeSet<String> =
                 self.listeners.lock().all.values().map(|listener| listener.local.name.clone()).collect();
+            self.sent.lock().retain(&wanted);
             for channel in subscribed.difference(&wanted) {
                 redis.unsubscribe(channel).await?;
             }
@@ -136,7 +160,7 @@ impl Subscriptions {
                 biased;
                 () = self.changed.notified() => {}
                 _ = expiry.tick() => self.expire(),
-                channel = redis.next() => self.notify_principal(&channel?),
+                channel = redis.next() => self.notify_if_changed(&channel?).await?,
             }
         }
     }
@@ -155,9 +179,24 @@ impl Subscriptions {
         self.metrics.redis_proxy_subscriptions.set(number);
     }
 
+    /// Passes a message of Argo CD on, unless the principal has the present tree.
+    async fn notify_if_changed(&self, channel: &str) -> Result<(), Error> {
+        let keys = self.sent.lock().keys(channel);
+        let mut present = BTreeSet::new();
+        for key in keys {
+            present.insert(TreeVersion::new(&key, self.values.get(&key).await?.as_deref()));
+        }
+        let is_current = self.sent.lock().are_current(channel, &present);
+        if !is_current {
+            self.notify_principal(channel);
+        }
+        Ok(())
+    }
+
     /// Notifies the principal of a change in a local channel, once for each subscription, unless the channel's Application is not
     /// shared with the control plane. Notifications that wait in the outbox are merged.
     fn notify_principal(&self, channel: &str) {
+        self.sent.lock().start_over(channel);
         let subscribers: Vec<(String, Subscription)> = {
             let listeners = self.listeners.lock();
             let all = listeners.all.iter().filter(|(_, listener)| listener.local.name == channel);
