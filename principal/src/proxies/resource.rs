@@ -12,6 +12,7 @@
 
 pub(crate) mod argocd_agent;
 mod caller;
+mod discovery;
 mod forward;
 pub(crate) mod options;
 pub(crate) mod other_principal;

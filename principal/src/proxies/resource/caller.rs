@@ -52,6 +52,8 @@ pub(super) struct UnverifiedRequest<'a> {
 pub(super) struct Caller {
     pub(super) user: String,
     pub(super) groups: Vec<String>,
+    /// True for a client in `--resource-proxy-operators`, and false for the credentials in a cluster Secret.
+    pub(super) is_operator: bool,
     pub(super) agent: AgentName,
     /// The path that is requested from the cluster's API server, without the prefix that names the agent.
     pub(super) path: String,
@@ -114,7 +116,8 @@ impl UnverifiedRequest<'_> {
             return Err(bad_request(format!("the path names agent {one}, the query {other}")));
         }
         let agent = client.authorize(agent_in_path.or(agent_in_query))?;
-        Ok(Caller { user: client.user, groups: client.groups, agent, path, query })
+        let is_operator = matches!(client.reach, Reach::Operator(_));
+        Ok(Caller { user: client.user, groups: client.groups, is_operator, agent, path, query })
     }
 
     /// Verifies the client's bearer token or, if it has sent none, its certificate.

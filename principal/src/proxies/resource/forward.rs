@@ -21,6 +21,7 @@ use tiphys_sync::session::features::Feature;
 use tokio::time::Instant;
 
 use super::caller::{Caller, UnverifiedRequest};
+use super::discovery::DiscoveryRequest;
 use super::{Proxy, bad_request};
 use crate::fleet::sessions::{Agent, Unavailable};
 use crate::routing::pauses::PauseStatus;
@@ -108,6 +109,10 @@ impl Proxy {
             Err(reason) => return Err(unavailable(&caller.agent, reason)),
         };
 
+        let discovery = DiscoveryRequest::of(&parts, &caller, &agent);
+        if let Some(cached) = discovery.as_ref().and_then(DiscoveryRequest::cached) {
+            return Ok(cached.into());
+        }
         if requester.is_through_principal() {
             self.principal.metrics.forwarded.inc();
         }
@@ -117,7 +122,11 @@ impl Proxy {
             record.log_start();
         }
         let request = Request::from_parts(parts, incoming);
-        self.forward(record, &asked, requester, slot, request, upgrade_protocol).await
+        let mut answer = self.forward(record, &asked, requester, slot, request, upgrade_protocol).await?;
+        if let Some(discovery) = discovery {
+            answer.response = discovery.store(answer.response).await?;
+        }
+        Ok(answer)
     }
 
     fn authenticate(&self, parts: &request::Parts, peer: &Peer) -> Result<Caller, Refusal> {
