@@ -9,6 +9,7 @@
 //! A module never calls one that stands left of it in the diagram.
 
 pub mod backend;
+pub mod concurrency_limit;
 pub mod reconciler;
 pub mod redis;
 pub mod session;

@@ -1,8 +1,10 @@
-//! Writes the steps of plans, at a pace that leaves the API server to others.
+//! Writes the steps of plans, as fast as the API server takes them without making others wait.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use http::StatusCode;
 use kube::api::{ObjectMeta, PostParams};
 use tiphys_core::process::clock;
 use tiphys_kube::client::{api_message, is_conflict};
@@ -11,27 +13,26 @@ use tiphys_model::{AgentName, Object};
 use tiphys_rules::rollouts::plan::{Edit, Plan};
 use tiphys_rules::rollouts::record::{Entries, Entry, State};
 use tiphys_rules::rollouts::report::{Problem, Stage};
-use tokio::time::{Instant, sleep_until};
+use tiphys_sync::concurrency_limit::{ConcurrencyLimit, WriteFeedback};
+use tokio::time::Instant;
 
 use super::Rollouts;
 use super::holds::Stored;
 use super::objects::{RolloutRecord, name_of_entries, name_of_state};
 
-/// The shortest time between two writes of records, which keeps them below 50 a second.
-const PACE: Duration = Duration::from_millis(21);
 /// The number of agents' records that are written before the planner runs again. So after a rejection, a wave reaches
 /// at most this many further clusters.
 const BATCH: usize = 16;
-/// The size of a batch while only rollbacks are written. No vote can stop those, so planning in between would only delay them.
-const ROLLBACK_BATCH: usize = 64;
+/// After this time, a batch starts no further write, so that other rollouts and new commands get their turn.
+const BATCH_TIME: Duration = Duration::from_secs(2);
 /// The delay before an object whose write has failed is tried again. Other objects are written meanwhile.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// Carries out plans: writes records and conditions, and sends requests to Argo CD.
 pub(super) struct Writer<'a> {
     pub(super) rollouts: &'a Rollouts,
-    /// The earliest time for the next write of a record.
-    next: Instant,
+    /// Limits the writes of agents' records that run at a time.
+    limit: ConcurrencyLimit,
     /// The last failed write of each record or rollout, by the object's name.
     failures: BTreeMap<String, WriteFailure>,
     /// When each recent request to Argo CD was made, by the Application and the start of its last operation.
@@ -50,7 +51,7 @@ impl<'a> Writer<'a> {
     pub(super) fn new(rollouts: &'a Rollouts) -> Self {
         Self {
             rollouts,
-            next: Instant::now(),
+            limit: ConcurrencyLimit::default(),
             failures: BTreeMap::new(),
             requested: BTreeMap::new(),
             has_recovered: false,
@@ -100,10 +101,10 @@ impl<'a> Writer<'a> {
         let is_lost = |agent: &&AgentName| !stored.metadata.contains_key(&name_of_entries(agent));
         let lost = stored.records.entries.keys().filter(is_lost);
         let is_rollback = |plan: &Plan| plan.edits.is_empty() || plan.report.state == Stage::RolledBack;
-        let size = if plans.iter().all(is_rollback) { ROLLBACK_BATCH } else { BATCH };
-        for (agent, edits) in self.batch(&queues, lost, size) {
-            written.extend(self.write_entries(stored, agent, &edits).await);
-        }
+        // No vote can stop a rollback, so planning in between would only delay it.
+        let size = if plans.iter().all(is_rollback) { usize::MAX } else { BATCH };
+        let batch = self.batch(&queues, lost, size);
+        written.extend(self.write_entries(stored, batch).await);
 
         for plan in &plans {
             self.write_conditions(&plan.report).await;
@@ -119,7 +120,12 @@ impl<'a> Writer<'a> {
     /// written.
     async fn write_state(&mut self, stored: &Stored, rollout: &str, new: &State) -> Option<ObjectMeta> {
         let name = name_of_state(rollout);
-        let written = self.put(&name, RolloutRecord::of_state(stored_metadata(stored, &name), new)).await?;
+        if !self.may_try(&name) {
+            return None;
+        }
+        let outcome =
+            put(self.rollouts, &name, RolloutRecord::of_state(stored_metadata(stored, &name), new)).await;
+        let written = self.record_outcome(&name, outcome)?;
         match stored.records.states.get(rollout) {
             Some(old) => self.rollouts.announce(rollout, old, new),
             None => self.rollouts.announce(rollout, &State::default(), new),
@@ -127,23 +133,41 @@ impl<'a> Writer<'a> {
         Some(written)
     }
 
-    /// Writes an agent's record with these edits applied. Returns the record's new metadata, or `None` if it was not
-    /// written.
+    /// Writes the record of each agent with its edits applied, and returns the new metadata of those that were written. If the time is
+    /// up, or the API server asks for a delay, the rest is left to a later pass.
     async fn write_entries(
         &mut self,
         stored: &Stored,
-        agent: &AgentName,
-        edits: &[&Edit],
-    ) -> Option<ObjectMeta> {
-        let mut entries = stored_entries(stored, agent);
-        for Edit { key, entry, .. } in edits {
-            match entry {
-                Some(entry) => entries.insert(key.clone(), entry.clone()),
-                None => entries.remove(key),
-            };
+        batch: Vec<(&AgentName, Vec<&Edit>)>,
+    ) -> Vec<ObjectMeta> {
+        let rollouts = self.rollouts;
+        let began = Instant::now();
+        let mut waiting = batch.into_iter();
+        let mut running = FuturesUnordered::new();
+        let mut written = Vec::new();
+        loop {
+            while began.elapsed() < BATCH_TIME
+                && self.limit.has_room(Instant::now())
+                && let Some((agent, edits)) = waiting.next()
+            {
+                let name = name_of_entries(agent);
+                let record = RolloutRecord::of_entries(
+                    stored_metadata(stored, &name),
+                    &edited_entries(stored, agent, &edits),
+                );
+                let start = self.limit.start(Instant::now());
+                running.push(async move {
+                    let outcome = put(rollouts, &name, record).await;
+                    (name, start, outcome)
+                });
+            }
+            let Some((name, start, outcome)) = running.next().await else { return written };
+            self.limit.release();
+            if let Some(feedback) = feedback(&outcome) {
+                self.limit.adapt(start, feedback, Instant::now());
+            }
+            written.extend(self.record_outcome(&name, outcome));
         }
-        let name = name_of_entries(agent);
-        self.put(&name, RolloutRecord::of_entries(stored_metadata(stored, &name), &entries)).await
     }
 
     /// Chooses up to `size` agents whose records are written next, and returns each with all its edits.
@@ -153,7 +177,7 @@ impl<'a> Writer<'a> {
     fn batch<'p>(
         &self,
         queues: &[&'p [Edit]],
-        lost: impl Iterator<Item = &'p AgentName>,
+        lost: impl Iterator<Item = &'p AgentName> + Clone,
         size: usize,
     ) -> Vec<(&'p AgentName, Vec<&'p Edit>)> {
         // This yields the agent of each queue's first edit, then that of each queue's second edit, and so on.
@@ -161,15 +185,18 @@ impl<'a> Writer<'a> {
         let in_turns = (0..longest).flat_map(|index| queues.iter().filter_map(move |queue| queue.get(index)));
         let candidates = lost.chain(in_turns.map(|edit| &edit.agent));
 
-        let mut seen = BTreeSet::new();
+        let mut unchosen: BTreeMap<&AgentName, Vec<&Edit>> =
+            candidates.clone().map(|agent| (agent, Vec::new())).collect();
+        for edit in queues.iter().copied().flatten() {
+            unchosen.entry(&edit.agent).or_default().push(edit);
+        }
         let mut batch = Vec::new();
         for agent in candidates {
-            let is_new = seen.insert(agent);
-            if !is_new || !self.may_try(&name_of_entries(agent)) {
-                continue;
+            if let Some(edits) = unchosen.remove(agent)
+                && self.may_try(&name_of_entries(agent))
+            {
+                batch.push((agent, edits));
             }
-            let edits = queues.iter().copied().flatten().filter(|edit| edit.agent == *agent).collect();
-            batch.push((agent, edits));
             if batch.len() == size {
                 break;
             }
@@ -185,36 +212,6 @@ impl<'a> Writer<'a> {
     /// Returns true unless a write of the object with this name has failed within the last [`RETRY_DELAY`].
     pub(super) fn may_try(&self, name: &str) -> bool {
         self.failures.get(name).is_none_or(|failure| failure.time.elapsed() >= RETRY_DELAY)
-    }
-
-    /// Waits until [`PACE`] allows the next write of a record, and counts that write.
-    async fn wait_for_pace(&mut self) {
-        sleep_until(self.next).await;
-        self.next = Instant::now() + PACE;
-        self.rollouts.metrics.rollout_writes.inc();
-    }
-
-    /// Creates or replaces a record, and returns its new metadata, or `None` if it was not written.
-    ///
-    /// The write is conditional on the resource version in the planner's snapshot. It is not repeated after a conflict,
-    /// because the plan is outdated then.
-    async fn put(&mut self, name: &str, mut record: RolloutRecord) -> Option<ObjectMeta> {
-        if !self.may_try(name) {
-            return None;
-        }
-        self.wait_for_pace().await;
-
-        // Only a record that the API server has comes with metadata.
-        let exists = record.metadata.name.is_some();
-        record.metadata.name = Some(name.to_owned());
-        let api = &self.rollouts.records;
-        let params = PostParams::default();
-        let outcome = if exists {
-            api.replace(name, &params, &record).await
-        } else {
-            api.create(&params, &record).await
-        };
-        self.record_outcome(name, outcome).map(|record| record.metadata)
     }
 
     /// Remembers whether a write of the object `name` has failed, warns of the first failure in a row, and returns the
@@ -294,7 +291,7 @@ impl<'a> Writer<'a> {
         };
 
         let name = name_of_entries(&agent);
-        self.wait_for_pace().await;
+        self.rollouts.metrics.rollout_writes.inc();
         let outcome = compare_and_swap::update(&self.rollouts.records, &name, change).await;
         let Some(record) = self.record_outcome(&name, outcome) else {
             holds.ahead.lock().entry(agent).or_insert(copies);
@@ -307,6 +304,48 @@ impl<'a> Writer<'a> {
         tracing::warn!(%agent, applications, "a cluster has newer specs than its RolloutRecord, and keeps them");
         record.map(|record| record.metadata)
     }
+}
+
+/// Creates or replaces a record, and returns its new metadata.
+///
+/// The write is conditional on the resource version in the planner's snapshot. It is not repeated after a conflict,
+/// because the plan is outdated then.
+async fn put(rollouts: &Rollouts, name: &str, mut record: RolloutRecord) -> kube::Result<ObjectMeta> {
+    rollouts.metrics.rollout_writes.inc();
+    // Only a record that the API server has comes with metadata.
+    let exists = record.metadata.name.is_some();
+    record.metadata.name = Some(name.to_owned());
+    let api = &rollouts.records;
+    let params = PostParams::default();
+    let written = if exists {
+        api.replace(name, &params, &record).await?
+    } else {
+        api.create(&params, &record).await?
+    };
+    Ok(written.metadata)
+}
+
+/// Returns what a write tells of the API server's load. Other errors than 429 may be about one record, which must not delay the rest.
+fn feedback(outcome: &kube::Result<ObjectMeta>) -> Option<WriteFeedback> {
+    match outcome {
+        Ok(_) => Some(WriteFeedback::Stored),
+        Err(kube::Error::Api(status)) if status.code == StatusCode::TOO_MANY_REQUESTS => {
+            let seconds = status.details.as_ref().map_or(0, |details| details.retry_after_seconds);
+            Some(WriteFeedback::Unavailable { retry_after: Duration::from_secs(seconds.into()) })
+        }
+        Err(_) => None,
+    }
+}
+
+fn edited_entries(stored: &Stored, agent: &AgentName, edits: &[&Edit]) -> Entries {
+    let mut entries = stored_entries(stored, agent);
+    for Edit { key, entry, .. } in edits {
+        match entry {
+            Some(entry) => entries.insert(key.clone(), entry.clone()),
+            None => entries.remove(key),
+        };
+    }
+    entries
 }
 
 /// Returns the state that has to be written for a plan's rollout: the plan's new one, or else the known one if the API

@@ -4,7 +4,6 @@
 //! overtake them. A deferred status is acknowledged at once: the agent would otherwise repeat it, and could not send a newer one
 //! of the same Application. If this process ends before the write, the next resync finds the difference.
 
-mod limit;
 mod queue;
 
 use std::collections::BTreeMap;
@@ -20,12 +19,12 @@ use tiphys_rules::sync::deferral;
 use tiphys_rules::sync::ownership::Decision;
 use tiphys_rules::sync::resync::digest::{self, Scope};
 use tiphys_sync::backend::Error;
+use tiphys_sync::concurrency_limit::{ConcurrencyLimit, Start, WriteFeedback};
 use tiphys_sync::reconciler::Cause;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use self::limit::{ConcurrencyLimit, Start, WriteFeedback};
 use self::queue::FairQueue;
 use crate::fleet::sessions::Agent;
 use crate::metrics::Metrics;

@@ -20,7 +20,7 @@ const MIN_DELAY: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
-pub(super) struct ConcurrencyLimit {
+pub struct ConcurrencyLimit {
     /// How many writes may run at a time.
     allowed: usize,
     running: usize,
@@ -36,7 +36,7 @@ pub(super) struct ConcurrencyLimit {
 
 /// The circumstances in which a write has started.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Start {
+pub struct Start {
     at: Instant,
     /// The limit at that time.
     allowed: usize,
@@ -48,7 +48,7 @@ pub(super) struct Start {
 
 /// The end of a write, as far as it tells the load of the API server.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum WriteFeedback {
+pub enum WriteFeedback {
     Stored,
     /// The API server is busy or unreachable. `retry_after` is zero unless it has asked for a delay.
     Unavailable {
@@ -71,28 +71,28 @@ impl Default for ConcurrencyLimit {
 
 impl ConcurrencyLimit {
     /// Returns true if another write may start now.
-    pub(super) fn has_room(&self, now: Instant) -> bool {
+    pub fn has_room(&self, now: Instant) -> bool {
         self.running < self.allowed && self.delayed_until(now).is_none()
     }
 
     /// Returns the end of the delay after an unavailable API server, or `None` if that has passed.
-    pub(super) fn delayed_until(&self, now: Instant) -> Option<Instant> {
+    pub fn delayed_until(&self, now: Instant) -> Option<Instant> {
         self.delayed_until.filter(|until| now < *until)
     }
 
     /// Counts a write as running, until [`Self::release`].
-    pub(super) fn start(&mut self, now: Instant) -> Start {
+    pub fn start(&mut self, now: Instant) -> Start {
         self.running += 1;
         let is_at_limit = self.running >= self.allowed;
         Start { at: now, allowed: self.allowed, is_at_limit, decreases: self.decreases }
     }
 
-    pub(super) fn release(&mut self) {
+    pub fn release(&mut self) {
         self.running -= 1;
     }
 
     /// Adapts the limit to the answer that a write has got `now`.
-    pub(super) fn adapt(&mut self, start: Start, answer: WriteFeedback, now: Instant) {
+    pub fn adapt(&mut self, start: Start, answer: WriteFeedback, now: Instant) {
         let is_overloaded = match answer {
             WriteFeedback::Stored => {
                 let latency = now - start.at;
