@@ -15,6 +15,7 @@ mod source;
 mod spec;
 mod states;
 mod status;
+pub mod status_types;
 #[cfg(test)]
 mod tests;
 mod view;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tiphys_model::argocd::annotation;
+use tiphys_model::argocd::status_types::check_status;
 use tiphys_model::event::Payload;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::resource::Published;
@@ -58,6 +59,11 @@ impl SyncTopic {
     /// The event is refused if another owner has the copy's name. An original that users have created at the control plane
     /// is replaced only if its annotation allows that.
     async fn update_copy(&self, kind: Kind, event: &Event, incoming: &Object) -> Outcome {
+        if kind == Kind::Application
+            && let Err(malformed) = check_status(incoming)
+        {
+            return Outcome::Refused(malformed.to_string());
+        }
         let location = self.sync.inventory.mirror_location(&self.agent.name);
         let cluster = self.sync.inventory.cluster_names(&self.agent);
         let copy = match location.build_copy(kind, incoming, &cluster, self.features.status_form()) {

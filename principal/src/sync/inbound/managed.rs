@@ -2,6 +2,7 @@
 
 use tiphys_core::process::retry::retry_as_asked;
 use tiphys_model::argocd::annotation;
+use tiphys_model::argocd::status_types::check_status;
 use tiphys_model::event::{Failure, Payload};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Event, EventKind, Kind, Object, ResourceKey, SourceUid, Target};
@@ -71,6 +72,10 @@ impl SyncTopic {
             Err(outcome) => return outcome,
         };
 
+        if let Err(malformed) = check_status(incoming) {
+            return self.refuse_status(&key, malformed.to_string()).await;
+        }
+
         self.sync.outbound.withdraw_abandoned_sync(&self.agent, &key, incoming);
         let original = self.sync.inventory.application_store().get(&key);
         let is_ours = incoming.annotation(annotation::PRINCIPAL_UID) == Some(&self.sync.principal_uid);
@@ -88,13 +93,19 @@ impl SyncTopic {
         if original.is_some_and(|original| holds.concerns(Some(&self.agent.name), &original)) {
             holds.on_application();
         }
-        if let Outcome::Refused(reason) = &outcome {
-            let message = format!("the status from agent {} cannot be stored: {reason}", self.agent.name);
-            if let Err(error) = self.sync.statuses.write_failure(&self.agent, &key, &message).await {
-                tracing::warn!(%key, %error, "cannot show that a status cannot be stored");
-            }
+        if let Outcome::Refused(reason) = outcome {
+            return self.refuse_status(&key, reason).await;
         }
         outcome
+    }
+
+    /// Shows on an original why its status cannot be stored, and returns the answer for the agent.
+    async fn refuse_status(&self, key: &ResourceKey, reason: String) -> Outcome {
+        let message = format!("the status from agent {} cannot be stored: {reason}", self.agent.name);
+        if let Err(error) = self.sync.statuses.write_failure(&self.agent, key, &message).await {
+            tracing::warn!(%key, %error, "cannot show that a status cannot be stored");
+        }
+        Outcome::Refused(reason)
     }
 
     /// Handles the agent's report that it has deleted its copy. If the original is being deleted, it loses Argo CD's
