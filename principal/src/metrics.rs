@@ -6,6 +6,7 @@
 
 mod argocd;
 mod counters;
+mod family;
 mod fleet;
 mod resources;
 mod sync_counts;

@@ -1,13 +1,11 @@
 //! The metrics of Argo CD's application controller that dashboards and alerts use, computed when they are collected. The control
 //! plane has no controller that would export them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
-use prometheus::{GaugeVec, IntCounterVec, Opts};
 use tiphys_core::process::metrics::{Error, Register};
 use tiphys_core::process::options::without_credentials;
 use tiphys_model::argocd::{
@@ -17,6 +15,7 @@ use tiphys_model::argocd::{
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Object};
 
+use super::family::Family;
 use super::sync_counts::SyncCounts;
 use crate::fleet::registry::AgentRegistry;
 use crate::routing::applications::AgentApplications;
@@ -50,8 +49,6 @@ pub(crate) fn register_argocd(
     labels: &ExportedLabels,
     source: Option<ArgoCdSource>,
 ) -> Result<(), Error> {
-    let gauge = |name: &str, help: &str, labels: &[&str]| GaugeVec::new(Opts::new(name, help), labels);
-    let counter = |name: &str, help: &str, labels: &[&str]| IntCounterVec::new(Opts::new(name, help), labels);
     let of_application = |more: &[&'static str]| [&["namespace", "name", "project"][..], more].concat();
     let info = [
         "autosync_enabled",
@@ -64,76 +61,83 @@ pub(crate) fn register_argocd(
     ];
     let connection_help = "1 while the agent is connected, can use its API server, and its application controller is not \
                            stalled, else 0";
-    registry.add_collector(Box::new(ArgoCdMetrics {
-        info: gauge(
+    let empty = Scrape {
+        info: Family::gauge(
             "argocd_app_info",
             "Always 1, for each Application on an agent's cluster",
             &of_application(&info),
         )?,
-        conditions: gauge(
+        conditions: Family::gauge(
             "argocd_app_condition",
             "Number of an Application's conditions of this type",
             &of_application(&["condition"]),
         )?,
         application_labels: LabelGauge::new(
-            Opts::new("argocd_app_labels", "Always 1, with label_KEY for --metrics-application-labels"),
+            "argocd_app_labels",
+            "Always 1, with label_KEY for --metrics-application-labels",
             &of_application(&[]),
             &labels.applications,
         )?,
-        syncs: counter(
+        syncs: Family::counter(
             "argocd_app_sync_total",
             "Number of syncs that have ended",
             &of_application(&["dest_server", "phase", "dry_run"]),
         )?,
-        sync_seconds: counter(
+        sync_seconds: Family::counter(
             "argocd_app_sync_duration_seconds_total",
             "Seconds that those syncs have taken",
             &of_application(&["dest_server"]),
         )?,
-        cluster: gauge(
+        cluster: Family::gauge(
             "argocd_cluster_info",
             "Always 1, for each agent's cluster",
             &["server", "k8s_version", "name"],
         )?,
-        connection: gauge("argocd_cluster_connection_status", connection_help, &["server", "k8s_version"])?,
+        connection: Family::gauge(
+            "argocd_cluster_connection_status",
+            connection_help,
+            &["server", "k8s_version"],
+        )?,
         cluster_labels: LabelGauge::new(
-            Opts::new("argocd_cluster_labels", "Always 1, with label_KEY for --metrics-cluster-labels"),
+            "argocd_cluster_labels",
+            "Always 1, with label_KEY for --metrics-cluster-labels",
             &["server", "name"],
             &labels.clusters,
         )?,
-        kinds: gauge(
+        kinds: Family::gauge(
             "argocd_cluster_api_resources",
             "Number of kinds that a managed cluster's Argo CD watches",
             &["server"],
         )?,
-        objects: gauge(
+        objects: Family::gauge(
             "argocd_cluster_api_resource_objects",
             "Number of objects that a managed cluster's Argo CD caches",
             &["server"],
         )?,
-        source,
-        scrape_lock: Mutex::default(),
-    }))
+    };
+    let descriptions = empty.clone().into_families().map(|family| family.description).collect();
+    registry.add_collector(Box::new(ArgoCdMetrics { empty, descriptions, source }))
 }
 
 /// A gauge that carries Kubernetes labels of an object, so that queries can join them to other metrics.
+#[derive(Clone)]
 struct LabelGauge {
-    gauge: GaugeVec,
+    gauge: Family,
     /// The keys of the Kubernetes labels, by their names in Prometheus.
     keys: BTreeMap<String, String>,
 }
 
 impl LabelGauge {
-    fn new(options: Opts, identity: &[&str], keys: &[String]) -> prometheus::Result<Self> {
+    fn new(metric: &str, help: &str, identity: &[&str], keys: &[String]) -> prometheus::Result<Self> {
         let name =
             |key: &str| format!("label_{}", key.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_"));
         let keys = keys.iter().map(|key| key.trim()).filter(|key| !key.is_empty());
         let keys: BTreeMap<String, String> = keys.map(|key| (name(key), key.to_owned())).collect();
         let names: Vec<&str> = identity.iter().copied().chain(keys.keys().map(String::as_str)).collect();
-        Ok(Self { gauge: GaugeVec::new(options, &names)?, keys })
+        Ok(Self { gauge: Family::gauge(metric, help, &names)?, keys })
     }
 
-    fn set(&self, identity: &[&str], labels: Option<&BTreeMap<String, String>>) {
+    fn set(&mut self, identity: &[&str], labels: Option<&BTreeMap<String, String>>) {
         if self.keys.is_empty() {
             return;
         }
@@ -141,67 +145,53 @@ impl LabelGauge {
         for key in self.keys.values() {
             values.push(labels.and_then(|labels| labels.get(key)).map_or("", String::as_str));
         }
-        self.gauge.with_label_values(&values).set(1.0);
+        self.gauge.add(&values, 1.0);
     }
 }
 
-/// The metrics, which have series only during a scrape.
-struct ArgoCdMetrics {
-    info: GaugeVec,
-    conditions: GaugeVec,
+/// The series of one scrape.
+#[derive(Clone)]
+struct Scrape {
+    info: Family,
+    conditions: Family,
     application_labels: LabelGauge,
-    syncs: IntCounterVec,
-    sync_seconds: IntCounterVec,
-    cluster: GaugeVec,
-    connection: GaugeVec,
+    syncs: Family,
+    sync_seconds: Family,
+    cluster: Family,
+    connection: Family,
     cluster_labels: LabelGauge,
-    kinds: GaugeVec,
-    objects: GaugeVec,
+    kinds: Family,
+    objects: Family,
+}
+
+struct ArgoCdMetrics {
+    empty: Scrape,
+    descriptions: Vec<Desc>,
     source: Option<ArgoCdSource>,
-    scrape_lock: Mutex<()>,
 }
 
 impl Collector for ArgoCdMetrics {
     fn desc(&self) -> Vec<&Desc> {
-        let gauges = self.gauges().into_iter().flat_map(Collector::desc);
-        gauges.chain(self.counters().into_iter().flat_map(Collector::desc)).collect()
+        self.descriptions.iter().collect()
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
-        let _scraping = self.scrape_lock.lock();
+        let mut scrape = self.empty.clone();
         if let Some(source) = &self.source {
-            let reported = self.set_clusters(source);
-            self.set_applications(source, &reported);
+            let reported = scrape.set_clusters(source);
+            scrape.set_applications(source, &reported);
         }
-        let mut families = Vec::new();
-        for gauge in self.gauges() {
-            families.extend(gauge.collect());
-            gauge.reset();
-        }
-        for counter in self.counters() {
-            families.extend(counter.collect());
-            counter.reset();
-        }
-        families
+        scrape.into_families().map(Family::finish).collect()
     }
 }
 
-impl ArgoCdMetrics {
-    fn gauges(&self) -> [&GaugeVec; 8] {
-        [
-            &self.info,
-            &self.conditions,
-            &self.application_labels.gauge,
-            &self.cluster,
-            &self.connection,
-            &self.cluster_labels.gauge,
-            &self.kinds,
-            &self.objects,
-        ]
-    }
-
-    fn counters(&self) -> [&IntCounterVec; 2] {
-        [&self.syncs, &self.sync_seconds]
+impl Scrape {
+    fn into_families(self) -> impl Iterator<Item = Family> {
+        let of_applications =
+            [self.info, self.conditions, self.application_labels.gauge, self.syncs, self.sync_seconds];
+        let of_clusters =
+            [self.cluster, self.connection, self.cluster_labels.gauge, self.kinds, self.objects];
+        of_applications.into_iter().chain(of_clusters)
     }
 
     /// Sets the gauges of the clusters that this principal reports, and returns the server URL of each by its agent. The
@@ -209,10 +199,11 @@ impl ArgoCdMetrics {
     ///
     /// Dashboards add up the series of all principals, so only one reports each cluster: the one with the agent's session,
     /// or the one with the lowest address if the agent is disconnected.
-    fn set_clusters(&self, source: &ArgoCdSource) -> BTreeMap<AgentName, String> {
+    fn set_clusters(&mut self, source: &ArgoCdSource) -> BTreeMap<AgentName, String> {
         let registry = &source.agents;
         let reports_disconnected = registry.agents().has_lowest_address();
         let mut servers = BTreeMap::new();
+        let mut urls = BTreeSet::new();
         for (name, agent) in registry.listed() {
             let connected = agent.as_ref().filter(|agent| agent.connected_since().is_some());
             let is_elsewhere = agent.as_ref().is_some_and(|agent| agent.remote_session().is_some());
@@ -220,16 +211,19 @@ impl ArgoCdMetrics {
                 continue;
             }
             let names = registry.clusters().names(&name);
-            if let Some(server) = &names.server {
+            // A copied cluster Secret may still have the URL of another, and no series may be repeated.
+            if let Some(server) = &names.server
+                && urls.insert(server.clone())
+            {
                 let version = registry.entry(&name).versions.kubernetes;
                 let works = connected
                     .is_some_and(|agent| agent.cluster_problem().is_none() && agent.stall().is_none());
-                self.cluster.with_label_values(&[server, &version, names.name()]).set(1.0);
-                self.connection.with_label_values(&[server, &version]).set(f64::from(u8::from(works)));
+                self.cluster.add(&[server, &version, names.name()], 1.0);
+                self.connection.add(&[server, &version], f64::from(u8::from(works)));
                 self.cluster_labels.set(&[server, names.name()], Some(&registry.clusters().labels(&name)));
                 if let Some(counts) = source.cluster_view.as_ref().and_then(|view| view.counts(&name)) {
-                    self.kinds.with_label_values(&[server]).set(counts.apis_count as f64);
-                    self.objects.with_label_values(&[server]).set(counts.resources_count as f64);
+                    self.kinds.add(&[server], counts.apis_count as f64);
+                    self.objects.add(&[server], counts.resources_count as f64);
                 }
             }
             servers.insert(name, names.server.unwrap_or_default());
@@ -238,35 +232,33 @@ impl ArgoCdMetrics {
     }
 
     /// Sets the gauges of the Applications on the `reported` clusters, and the counters of all syncs that this principal has seen.
-    fn set_applications(&self, source: &ArgoCdSource, reported: &BTreeMap<AgentName, String>) {
+    fn set_applications(&mut self, source: &ArgoCdSource, reported: &BTreeMap<AgentName, String>) {
         for (agent, object) in source.applications.all() {
             let application = Application::of(&object);
             let [namespace, name, project] =
                 [object.namespace(), object.name(), application.spec().project()];
-            if let Some(server) = reported.get(&agent) {
-                set_application(&self.info, &self.conditions, &object, server);
+            let server = match reported.get(&agent) {
+                Some(server) => server,
+                None => &source.agents.clusters().names(&agent).server.unwrap_or_default(),
+            };
+            let mut counts = BTreeMap::new();
+            if let Some(totals) = source.syncs.of(&object) {
+                self.sync_seconds.add(&[namespace, name, project, server], totals.seconds as f64);
+                counts = totals.counts;
+            }
+            if reported.contains_key(&agent) {
+                set_application(&mut self.info, &mut self.conditions, &object, server);
                 self.application_labels.set(&[namespace, name, project], object.metadata.labels.as_ref());
                 // `increase` does not see the first value of a series. Without this 0, it would miss the first failure after each
                 // move of the agent to another replica.
                 let last = application.operation_phase().filter(OperationPhase::has_failed);
                 for phase in last.into_iter().chain([OperationPhase::Failed]) {
-                    self.syncs.with_label_values(&[
-                        namespace,
-                        name,
-                        project,
-                        server,
-                        phase.as_str(),
-                        "false",
-                    ]);
+                    counts.entry((phase.as_str().to_owned(), false)).or_default();
                 }
             }
-
-            let Some(totals) = source.syncs.of(&object) else { continue };
-            let server = source.agents.clusters().names(&agent).server.unwrap_or_default();
-            self.sync_seconds.with_label_values(&[namespace, name, project, &server]).inc_by(totals.seconds);
-            for ((phase, is_dry_run), count) in totals.counts {
-                let labels = [namespace, name, project, &server, &phase, &is_dry_run.to_string()];
-                self.syncs.with_label_values(&labels).inc_by(count);
+            for ((phase, is_dry_run), count) in counts {
+                self.syncs
+                    .add(&[namespace, name, project, server, &phase, &is_dry_run.to_string()], count as f64);
             }
         }
     }
@@ -274,7 +266,7 @@ impl ArgoCdMetrics {
 
 /// Sets the series of `argocd_app_info` and `argocd_app_condition` for one Application, whose cluster has the URL
 /// `server`.
-fn set_application(info: &GaugeVec, conditions: &GaugeVec, object: &Object, server: &str) {
+fn set_application(info: &mut Family, conditions: &mut Family, object: &Object, server: &str) {
     let application = Application::of(object);
     let spec = application.spec();
     let namespace = object.namespace();
@@ -304,11 +296,15 @@ fn set_application(info: &GaugeVec, conditions: &GaugeVec, object: &Object, serv
         health.as_str(),
         operation,
     ];
-    info.with_label_values(&labels).set(1.0);
+    info.add(&labels, 1.0);
 
+    let mut counts: BTreeMap<&str, f64> = BTreeMap::new();
     let kinds = application.conditions().filter_map(type_if_present);
     for kind in kinds.filter(|kind| kind.len() <= MAX_CONDITION_TYPE).take(MAX_CONDITIONS) {
-        conditions.with_label_values(&[namespace, name, project, kind]).inc();
+        *counts.entry(kind).or_default() += 1.0;
+    }
+    for (kind, count) in counts {
+        conditions.add(&[namespace, name, project, kind], count);
     }
 }
 
@@ -342,9 +338,9 @@ mod tests {
     #[test]
     fn exported_labels_have_argo_cds_names() {
         let keys = ["example.com/team-name", " env", "env", ""].map(str::to_owned);
-        let labels = LabelGauge::new(Opts::new("labels", "help"), &["name"], &keys).unwrap();
+        let mut labels = LabelGauge::new("labels", "help", &["name"], &keys).unwrap();
         labels.set(&["shop"], Some(&[("example.com/team-name".to_owned(), "a".to_owned())].into()));
-        let text = prometheus::TextEncoder.encode_to_string(&labels.gauge.collect()).unwrap();
+        let text = prometheus::TextEncoder.encode_to_string(&[labels.gauge.finish()]).unwrap();
         assert!(
             text.contains(r#"labels{label_env="",label_example_com_team_name="a",name="shop"} 1"#),
             "{text}"
