@@ -146,8 +146,8 @@ short-histories: build
 	hack/tools.sh $(bin)/bench histories --replay $(short-replays:%=test/histories/replays/%.steps)
 
 small-fleet: build
-	$(kube) --crds manifests/crds -- $(bin)/bench fleet --agents 5 --applications 50 --projects 3 \
-	  --phases rest,commit,restart,queries --rest 1 --poll-interval 10 --poll-jitter 5 --timeout 120
+	$(kube) --crds argocd -- $(bin)/bench fleet --agents 5 --applications 50 --projects 3 \
+	  --phases rest,patch-crd,commit,restart,queries --rest 1 --poll-interval 10 --poll-jitter 5 --timeout 120
 
 pods: on-nodes first-cluster direct-clusters ## The charts, the guides and kubectl with real pods
 

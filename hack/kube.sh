@@ -4,7 +4,7 @@
 #   hack/kube.sh up [OPTIONS] -- COMMAND...
 #
 #   --clusters N       contexts cluster-0, cluster-1 and so on (default: 1)
-#   --crds DIRECTORY   creates these CRDs in each cluster
+#   --crds DIRECTORY   creates these CRDs in each cluster; argocd stands for those of Argo CD's release
 #   --namespaces LIST  creates these namespaces, separated by commas (default: argocd)
 #   --nodes DIRECTORY  gives each cluster its controllers and a node with the images DIRECTORY/*.tar
 #
@@ -86,6 +86,11 @@ fill() {
   await kubectl wait --for condition=Established --filename "$crds"
 } >/dev/null
 
+if [ "$crds" = argocd ]; then
+  crds=$KUBE_STATE/crds
+  mkdir "$crds"
+  cp "$("$hack/argocd-manifests.sh")"/crds/*-crd.yaml "$crds"
+fi
 [ -z "$crds" ] || crds=$(realpath -e "$crds")
 case $kind in
   '') each start_api_server; each await_api_server ;;

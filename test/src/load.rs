@@ -4,6 +4,7 @@
 //! and any agents.
 
 pub mod application;
+pub mod beside;
 pub mod brokers;
 pub mod catalog;
 pub mod changes;
@@ -23,4 +24,3 @@ pub mod real_fleet;
 pub mod rollout;
 pub mod runs;
 pub mod statuses;
-pub mod traces;

@@ -1,5 +1,4 @@
-//! A fleet of processes: the principal and the managed agents of any `tiphys` binary, and Argo CD's components on each side. Its
-//! API servers are embedded in this process.
+//! A fleet of processes: the principal and the managed agents of any `tiphys` binary, and Argo CD's components on each side.
 
 use std::path::Path;
 
@@ -43,12 +42,13 @@ pub struct ManagedCluster {
 impl ProcessFleet {
     /// Starts everything, with the logs in `directory`. It waits only until the principal is ready.
     pub async fn start(
+        servers: Servers,
         binary: &Path,
         directory: &Path,
         names: &[impl AsRef<str>],
         mapping: Mapping,
     ) -> anyhow::Result<Self> {
-        let mut control = ControlPlane::start(Servers::Embedded).await?;
+        let mut control = ControlPlane::start(servers).await?;
         rollouts::install_crds(&control.client()).await?;
         settings(&control.client(), true).await?;
         let mut argocd = ArgoCd::new(directory, "control")?;

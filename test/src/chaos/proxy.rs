@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum number of bytes forwarded at once. Small, so that faults also occur within messages.
 const CHUNK: usize = 4096;
-/// Chunks on their way in each direction.
-const IN_FLIGHT: usize = 64;
+/// Chunks on their way in each direction. That is about TCP's largest window, so a long round trip does not limit the throughput.
+const IN_FLIGHT: usize = 1024;
 /// The data in a TCP segment on a link with an MTU of 1,500 bytes.
 const SEGMENT: usize = 1448;
 /// The bytes of the IPv4 header and the TCP header with timestamps.

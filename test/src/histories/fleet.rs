@@ -18,7 +18,7 @@ use super::recorder::Recorders;
 use crate::argocd::{self, ArgoCd};
 use crate::chaos::proxy::{Order, Proxy};
 use crate::installation::realm::ARGOCD;
-use crate::installation::{ControlPlane, until, until_with_interval};
+use crate::installation::{ControlPlane, Servers, until, until_with_interval};
 use crate::load::principals::process::Principal;
 use crate::objects::workloads;
 use crate::process::Process;
@@ -54,7 +54,7 @@ impl Fleet {
         let mapping =
             if features.has(Feature::ByDestination) { Mapping::ByDestination } else { Mapping::ByNamespace };
         let names: Vec<String> = Cluster::ALL.iter().map(Cluster::to_string).collect();
-        let fleet = ProcessFleet::start(binary, directory, &names, mapping).await?;
+        let fleet = ProcessFleet::start(Servers::Embedded, binary, directory, &names, mapping).await?;
         let members =
             fleet.clusters.into_iter().map(|ManagedCluster { client, agent, link, argocd, .. }| Member {
                 client,

@@ -28,12 +28,14 @@ impl Servers {
 
     /// The real API servers in `KUBECONFIG`, or embedded ones.
     pub fn chosen(real: bool) -> anyhow::Result<Self> {
-        if !real {
-            return Ok(Self::Embedded);
-        }
+        if real { Self::real_from(0) } else { Ok(Self::Embedded) }
+    }
+
+    /// The real API servers in `KUBECONFIG`, from the one with this number on.
+    pub fn real_from(first: usize) -> anyhow::Result<Self> {
         let kubeconfig =
             std::env::var_os("KUBECONFIG").context("there is no KUBECONFIG: run this in hack/kube.sh")?;
-        Ok(Self::real(kubeconfig.into()))
+        Ok(Self::Real(kubeconfig.into(), AtomicUsize::new(first)))
     }
 
     /// Returns the next API server, with Argo CD's CRDs and namespace. Its kubeconfig is

@@ -73,6 +73,8 @@ pub enum Phase {
     PlainRest,
     /// A commit gives all Applications a new revision, while a person requests syncs
     Commit,
+    /// The CRD gets the patch that makes statuses opaque, for all later phases
+    PatchCrd,
     /// The principal restarts
     Restart,
     /// A person opens the web page, searches, and runs `tiphys apps`
@@ -87,6 +89,7 @@ impl Phase {
             Self::Rest => "rest",
             Self::PlainRest => "plain-rest",
             Self::Commit => "commit",
+            Self::PatchCrd => "patch-crd",
             Self::Restart => "restart",
             Self::Queries => "queries",
         }
@@ -95,7 +98,7 @@ impl Phase {
     /// Returns true if the phase lasts until no work is left that would count for the next one.
     fn ends_calm(self) -> bool {
         match self {
-            Self::Start | Self::WarmUp | Self::Restart => true,
+            Self::Start | Self::WarmUp | Self::PatchCrd | Self::Restart => true,
             Self::Rest | Self::PlainRest | Self::Commit | Self::Queries => false,
         }
     }
@@ -125,6 +128,8 @@ impl Plan {
         ensure!((2..=200_000).contains(&applications), "a fleet needs between 2 and 200000 Applications");
         ensure!(!self.polling.interval.is_zero(), "--poll-interval must be at least 1");
         ensure!(self.rest < self.timeout, "--rest must be shorter than --timeout");
+        let patches = self.phases.contains(&Phase::PatchCrd);
+        ensure!(!patches || self.baseline.is_none(), "after patch-crd, the baseline would have another CRD");
         let limit = program::open_files_limit()?;
         let needed = FILES_PER_AGENT * agents as u64 + 256;
         ensure!(

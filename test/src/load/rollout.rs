@@ -12,6 +12,7 @@ use anyhow::{Context as _, ensure};
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use serde::Serialize;
 use serde_json::json;
+use tiphys_model::object::ObjectExt as _;
 use tiphys_rules::pause::percentile;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
@@ -23,7 +24,7 @@ use super::principals::process::Principal;
 use super::procfs;
 use crate::installation::realm::ARGOCD;
 use crate::installation::{ControlPlane, Servers, create_namespace};
-use crate::rollouts::{NAME, install_crds, rollout, rollouts};
+use crate::rollouts::{NAME, install_crds, records, rollout, rollouts};
 
 const PREFIX: &str = "load-";
 /// Each wave ends at a multiple of this percentage.
@@ -41,6 +42,8 @@ pub struct Report {
     pub change_s: f64,
     /// From the command to go back until the last agent has the earlier commit.
     pub go_back_s: f64,
+    /// For as many writes of records by a client that makes 32 at a time.
+    pub direct_writes_s: f64,
     pub writes: f64,
     /// In the busiest second.
     pub writes_per_s: f64,
@@ -57,6 +60,7 @@ impl fmt::Display for Report {
             between_waves,
             change_s,
             go_back_s,
+            direct_writes_s,
             writes,
             writes_per_s,
             before_mb,
@@ -69,6 +73,7 @@ impl fmt::Display for Report {
             between_waves.p50_ms, between_waves.max_ms
         )?;
         writeln!(f, "go back → all agents told   {go_back_s:.1} s")?;
+        writeln!(f, "as many direct writes       {direct_writes_s:.1} s")?;
         writeln!(f, "writes of records           {writes:.0}, at most {writes_per_s:.0} per second")?;
         write!(
             f,
@@ -106,9 +111,9 @@ impl Observer<'_> {
     }
 }
 
-pub async fn run(tiphys: &Path, agents: usize) -> anyhow::Result<Report> {
+pub async fn run(servers: Servers, tiphys: &Path, agents: usize) -> anyhow::Result<Report> {
     ensure!((100..=10_000).contains(&agents), "between 100 and 10000 agents");
-    let control = ControlPlane::start(Servers::Embedded).await?;
+    let control = ControlPlane::start(servers).await?;
     let (client, names) = (control.client(), Vec::from_iter((0..agents).map(|it| format!("{PREFIX}{it}"))));
     install_crds(&client).await?;
     for name in &names {
@@ -189,17 +194,35 @@ async fn measure(
     }
     let writes_per_s = round(observer.writes_per_s);
     let kb_per_application = round((observer.own_kb - before_kb) as f64 / agents as f64);
+    // The last writes of the accepted change must not compete with the next measurements.
+    sleep(10 * LOOK).await;
+    let direct_writes = write_directly(client).await?;
     let go_back = go_back(&mut observer, deployments, agents).await?;
     Ok(Report {
         agents,
         between_waves: between.summary().context("only one wave has agents")?,
         change_s,
         go_back_s: round(go_back.as_secs_f64()),
+        direct_writes_s: round(direct_writes.as_secs_f64()),
         writes,
         writes_per_s,
         before_mb: round(before_kb as f64 / 1024.0),
         kb_per_application,
     })
+}
+
+/// Returns the time in which the API server takes one write of each record.
+async fn write_directly(client: &kube::Client) -> anyhow::Result<Duration> {
+    let api = &records(client, ARGOCD);
+    let stored = api.list(&ListParams::default()).await?.items;
+    let write = |number: usize| {
+        let mut record = stored[number].clone();
+        record.annotate(RUN_LABEL, "written");
+        async move { Ok(api.replace(record.name(), &PostParams::default(), &record).await.map(drop)?) }
+    };
+    let began = Instant::now();
+    application::each(stored.len(), write).await?;
+    Ok(began.elapsed())
 }
 
 /// Undoes the accepted change, and returns the time from before the command until the last agent has been told.

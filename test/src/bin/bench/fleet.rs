@@ -12,7 +12,7 @@ use tiphys_test::program;
 
 /// Measures writes, traffic, CPU time and memory of a fleet: at rest, for a commit to a monorepo, and for a restart.
 ///
-/// Needs one new cluster of hack/kube.sh with the CRDs. Starts argocd-server, Redis and the principal as processes, and real agents
+/// Needs one new cluster of hack/kube.sh with Argo CD's own CRDs. Starts argocd-server, Redis and the principal as processes, and real agents
 /// with their clusters in this process.
 #[derive(Args)]
 pub(crate) struct Options {

@@ -1,6 +1,7 @@
 //! Benchmarks, long tests and checks that are no part of `cargo test`.
 
 mod agents;
+mod beside;
 mod catalog;
 mod chaos;
 mod crds;
@@ -27,7 +28,6 @@ mod rules;
 mod runs;
 mod simulate;
 mod statuses;
-mod traces;
 
 use std::process::ExitCode;
 
@@ -39,6 +39,7 @@ use tiphys_test::program;
 #[command(name = "bench", version)]
 enum Bench {
     Agents(agents::Options),
+    Beside(beside::Options),
     Catalog(catalog::Options),
     Chaos(chaos::Options),
     #[command(alias = "definitions")]
@@ -66,12 +67,12 @@ enum Bench {
     Runs(runs::Options),
     Simulate(simulate::Options),
     Statuses(statuses::Options),
-    Traces(traces::Options),
 }
 
 fn main() -> ExitCode {
     match Bench::parse() {
         Bench::Agents(options) => agents::main(options),
+        Bench::Beside(options) => beside::main(options),
         Bench::Catalog(options) => catalog::main(options),
         Bench::Chaos(options) => chaos::main(options),
         Bench::Crds(options) => crds::main(options),
@@ -98,6 +99,5 @@ fn main() -> ExitCode {
         Bench::Runs(options) => runs::main(options),
         Bench::Simulate(options) => program::exit(simulate::main(&options)),
         Bench::Statuses(options) => statuses::main(options),
-        Bench::Traces(options) => traces::main(options),
     }
 }

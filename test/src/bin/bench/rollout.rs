@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use tiphys_test::installation::Servers;
 use tiphys_test::load::rollout::run;
 use tiphys_test::program;
 
@@ -15,6 +16,9 @@ pub(crate) struct Options {
     /// Number of agents
     #[arg(long, default_value_t = 1000)]
     agents: usize,
+    /// Use the kube-apiserver of hack/kube.sh instead of an embedded one
+    #[arg(long)]
+    real: bool,
     /// The program; by default next to this one
     #[arg(long, value_name = "FILE")]
     tiphys: Option<PathBuf>,
@@ -28,5 +32,6 @@ pub(crate) fn main(options: Options) -> ExitCode {
 }
 
 async fn measure(options: Options) -> anyhow::Result<()> {
-    program::print(&run(&program::built(options.tiphys)?, options.agents).await?, options.json)
+    let servers = Servers::chosen(options.real)?;
+    program::print(&run(servers, &program::built(options.tiphys)?, options.agents).await?, options.json)
 }

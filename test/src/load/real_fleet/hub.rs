@@ -16,6 +16,8 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tiphys_kube::{cluster_secret, kinds};
 use tiphys_model::{AgentName, Kind, Object};
+use tokio::process::Command;
+use tokio::time::{Instant, interval_at};
 
 use super::etcd::Etcd;
 use super::objects::{self, Size};
@@ -29,10 +31,13 @@ use crate::installation::{
 use crate::load::application::{create, each};
 use crate::load::principals::process::page;
 use crate::load::procfs::{self, Sample};
-use crate::process::{Process, free_port};
+use crate::process::{Process, free_port, output_of};
 
 /// The name of the principal's ServiceAccount, and of its ClusterRoleBinding.
 const ACCOUNT: &str = "principal";
+/// The default of the Prometheus operator.
+const SCRAPE_INTERVAL: Duration = Duration::from_secs(30);
+const CRD_PATCH: &str = include_str!("../../../../manifests/argocd/opaque-status.yaml");
 /// The sample of a principal that does not run. The CPU time of the next one counts from here.
 const NOT_RUNNING: Sample = Sample { resident_kb: 0, peak_kb: 0, own_kb: 0, cpu: Duration::ZERO };
 
@@ -151,6 +156,21 @@ impl Hub {
             projects.patch(name, &PatchParams::default(), &patch).await?;
         }
         Ok(())
+    }
+
+    pub(super) async fn patch_crd(&self) -> anyhow::Result<()> {
+        let mut kubectl = Command::new("kubectl");
+        kubectl.args(["patch", "crd", "applications.argoproj.io", "--type=json", "--patch", CRD_PATCH]);
+        output_of(kubectl.arg("--kubeconfig").arg(self.control.cluster.kubeconfig())).await.map(drop)
+    }
+
+    /// Reads the principal's metrics at an interval. It returns only with an error.
+    pub(super) async fn scrape(&self) -> anyhow::Result<()> {
+        let mut ticks = interval_at(Instant::now() + SCRAPE_INTERVAL / 2, SCRAPE_INTERVAL);
+        loop {
+            ticks.tick().await;
+            page(self.metrics_port, "/metrics").await.context("cannot scrape the principal")?;
+        }
     }
 
     /// Starts a principal, and does not wait for it. `name` names its log.

@@ -189,6 +189,7 @@ pub(super) struct Ratios {
     link_bytes: Option<f64>,
     /// The CPU time of the principal, kube-apiserver and etcd together.
     cpu: Option<f64>,
+    principal_cpu: Option<f64>,
     /// The 99th percentile of the time until the cluster has a sync.
     sync_p99: Option<f64>,
 }
@@ -205,6 +206,7 @@ impl Ratios {
             writes: ratio(|it| Some(it.writes as f64)),
             link_bytes: ratio(|it| Some(it.link_bytes as f64)),
             cpu: ratio(|it| Some(it.cpu_s())),
+            principal_cpu: ratio(|it| Some(it.processes.principal.cpu_s)),
             sync_p99: ratio(Measurement::sync_p99_ms),
         }
     }
@@ -218,6 +220,7 @@ impl fmt::Display for Ratios {
             ("writes", self.writes),
             ("bytes on the links", self.link_bytes),
             ("CPU time of principal, kube-apiserver and etcd", self.cpu),
+            ("CPU time of the principal", self.principal_cpu),
             ("sync until on the cluster, p99", self.sync_p99),
         ];
         for (name, ratio) in ratios {
@@ -244,6 +247,15 @@ impl Report {
         Self { size, application_bytes, measurements: Vec::new(), ratios: Vec::new() }
     }
 
+    /// Returns the CPU time of a commit after the patch of the CRD, divided by that before it, if both were measured.
+    fn cost_with_patch(&self) -> Option<f64> {
+        let parts = self.measurements.split(|measurement| measurement.phase == Phase::PatchCrd);
+        let mut commits =
+            parts.map(|part| part.iter().rfind(|measurement| measurement.phase == Phase::Commit));
+        let before = commits.next()??;
+        Some(commits.next()??.cpu_s() / before.cpu_s())
+    }
+
     /// Returns the first principal's CPU time at rest with globs, divided by that with plain names. Returns `None` unless both
     /// were measured, and the divisor is above zero.
     fn cost_of_globs(&self) -> Option<f64> {
@@ -263,6 +275,9 @@ impl fmt::Display for Report {
         write!(f, "{agents} agents, {applications} Applications of {bytes} bytes, {projects} AppProjects")?;
         if let Some(ratio) = self.cost_of_globs() {
             write!(f, "\nglobs / plain names, at rest: {ratio:.2} × CPU time of the principal")?;
+        }
+        if let Some(ratio) = self.cost_with_patch() {
+            write!(f, "\npatched CRD, commit: {ratio:.2} × CPU time of principal, kube-apiserver and etcd")?;
         }
         for ratios in &self.ratios {
             write!(f, "\n{ratios}")?;
@@ -326,6 +341,7 @@ mod tests {
             writes: Some(0.02),
             link_bytes: None,
             cpu: Some(0.125),
+            principal_cpu: Some(0.125),
             sync_p99: None,
         };
         assert_eq!(Ratios::of(&at_rest(2, 1), &at_rest(100, 8)), expected);

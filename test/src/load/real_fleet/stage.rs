@@ -27,8 +27,8 @@ use crate::load::application::{create, each};
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The fleet is calm once no Application has been written for this long.
 const CALM: Duration = Duration::from_secs(2);
-/// The time that all sides get for a change of all AppProjects, before or after a phase.
-const PROJECTS_SETTLE: Duration = Duration::from_secs(15);
+/// The time that all sides get for a change of the CRD, or of all AppProjects.
+const SETTLE: Duration = Duration::from_secs(15);
 /// The number of seconds between two lines of progress.
 const PROGRESS_SECONDS: u64 = 10;
 
@@ -82,14 +82,14 @@ impl<'a> Stage<'a> {
             }
             if phase == Phase::PlainRest {
                 self.hub.rewrite_projects(|number| objects::plain_project(self.plan.size, number)).await?;
-                sleep(PROJECTS_SETTLE).await;
+                sleep(SETTLE).await;
             }
             let before = self.read().await?;
             let details = self.run(candidate, phase).await?;
             let after = self.read().await?;
             if phase == Phase::PlainRest {
                 self.hub.rewrite_projects(objects::project).await?;
-                sleep(PROJECTS_SETTLE).await;
+                sleep(SETTLE).await;
             }
             let agents = self.plan.size.agents;
             anyhow::Ok(Measurement::between(candidate.name, phase, agents, &before, &after, details))
@@ -124,6 +124,13 @@ impl<'a> Stage<'a> {
                 Ok(Details::default())
             }
             Phase::Commit => self.while_polling(self.commit()).await?,
+            Phase::PatchCrd => {
+                self.hub.patch_crd().await?;
+                // The API server ends all watches of a changed CRD, and their clients may list again.
+                sleep(SETTLE).await;
+                self.until_calm().await;
+                Ok(Details::default())
+            }
             Phase::Queries => {
                 let queries = self.while_polling(queries::ask(&self.hub, candidate.program)).await??;
                 Ok(Details { queries, ..Details::default() })
@@ -168,11 +175,12 @@ impl<'a> Stage<'a> {
         Ok(Details { shown_s: Some(seconds(shown)), waits: Some(waits), ..Details::default() })
     }
 
-    /// Lets Argo CD make its periodic comparisons for as long as `work` takes.
+    /// Lets Argo CD make its periodic comparisons, and Prometheus its scrapes, for as long as `work` takes.
     async fn while_polling<T>(&self, work: impl Future<Output = T>) -> anyhow::Result<T> {
         tokio::select! {
             done = work => Ok(done),
             Err(error) = self.controllers.poll(self.plan.polling) => Err(error),
+            Err(error) = self.hub.scrape() => Err(error),
         }
     }
 

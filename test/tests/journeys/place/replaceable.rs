@@ -6,6 +6,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use tiphys_test::chaos::proxy::Proxy;
 use tiphys_test::installation::ControlPlane;
+use tiphys_test::installation::Servers;
 use tiphys_test::load::principals::process::Principal;
 use tiphys_test::process::{Process, output_of};
 use tiphys_test::process_fleet::{self, Mapping, ProcessFleet};
@@ -99,8 +100,14 @@ impl Place {
         ensure!(previous.binary != current.binary, "both releases are {}", current.binary.display());
 
         let directory = root.join("replaceable");
-        let fleet =
-            ProcessFleet::start(&previous.binary, &directory, &CLUSTERS, Mapping::ByDestination).await?;
+        let fleet = ProcessFleet::start(
+            Servers::Embedded,
+            &previous.binary,
+            &directory,
+            &CLUSTERS,
+            Mapping::ByDestination,
+        )
+        .await?;
         let ProcessFleet { control, principal, argocd: near, argocd_address: argocd, clusters } = fleet;
         let operator = Operator::of_process(&principal, &previous.binary, &control, root)?;
         let server = clusters[0].url.clone();
