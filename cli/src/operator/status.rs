@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tiphys_core::process::clock;
 use tiphys_kube::cluster_secret::{Summary, selection};
 use tiphys_model::versions::Versions;
@@ -144,6 +144,14 @@ pub(crate) struct Fleet {
 /// The state of an agent for which no principal reports one.
 const UNKNOWN: &str = "unknown";
 
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+struct ApplicationCounts {
+    total: u64,
+    /// The number of those that `tiphys apps --problems` lists.
+    #[serde(default)]
+    problems: u64,
+}
+
 /// One agent's row in the table of `status`. A field is `None` if no principal has a value for it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -179,6 +187,8 @@ pub(crate) struct Row {
     disconnected_seconds: Option<f64>,
     /// The labels that users have given the agent's cluster Secret.
     labels: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    applications: Option<ApplicationCounts>,
     /// The number of changes that the agent has not acknowledged yet.
     outbox: Option<u64>,
     /// The age in seconds of the oldest change that the agent has not acknowledged yet.
@@ -301,8 +311,9 @@ fn descending(one: Option<f64>, other: Option<f64>) -> Ordering {
 }
 
 #[rustfmt::skip]
-const HEADER: [&str; 12] = [
-    "AGENT", "STATE", "MODE", "FOR", "QUEUE", "OLDEST", "LAG", "HELD", "SENT", "RECEIVED", "PROXY", "CERTIFICATE",
+const HEADER: [&str; 14] = [
+    "AGENT", "STATE", "MODE", "FOR", "APPS", "BROKEN", "QUEUE", "HELD", "OLDEST", "LAG",
+    "SENT", "RECEIVED", "PROXY", "CERTIFICATE",
 ];
 
 /// Returns a table with one row for each agent, which ends with the versions. A wide table also shows the principal that each is
@@ -406,7 +417,7 @@ impl Row {
     }
 
     /// Returns the cells of this row in the order of [`HEADER`], with a dash for each missing value.
-    fn cells(&self) -> [String; 12] {
+    fn cells(&self) -> [String; 14] {
         let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
         let time = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), span);
         [
@@ -414,10 +425,12 @@ impl Row {
             self.shown_state().to_owned(),
             self.mode.clone().unwrap_or_else(|| "-".to_owned()),
             time(self.connected_seconds.or(self.disconnected_seconds)),
+            number(self.applications.map(|counts| counts.total)),
+            number(self.applications.map(|counts| counts.problems)),
             number(self.outbox),
+            number(self.held_deletions),
             time(self.oldest_seconds),
             time(self.lag_seconds),
-            number(self.held_deletions),
             number(self.events_sent),
             number(self.events_received),
             number(self.proxy_requests),

@@ -8,7 +8,7 @@ use tiphys_admin::agent_summary::AgentSummary;
 use tiphys_core::process::clock;
 use tiphys_model::versions::Versions;
 
-use super::{Report, Row, UNKNOWN, is_wanted};
+use super::{ApplicationCounts, Report, Row, UNKNOWN, is_wanted};
 use crate::failure::Failure;
 use crate::operator::client::ApiClient;
 
@@ -20,13 +20,20 @@ const ERROR_SHOWN_FOR: SignedDuration = SignedDuration::from_mins(5);
 /// The parts of the answer that `status` uses. They are documented in `principal/src/api/web/fleet.rs`.
 #[derive(Deserialize)]
 pub(super) struct FleetResponse {
-    agents: Vec<AgentSummary>,
+    agents: Vec<Agent>,
     /// The number of held deletions by the name of their agent. This field has no default: an answer without it also lacks the
     /// counters, and must not be used.
     held_deletions: BTreeMap<String, u64>,
     /// The principal's recent errors, the newest first.
     #[serde(default)]
     problems: Vec<RecentError>,
+}
+
+#[derive(Deserialize)]
+struct Agent {
+    #[serde(flatten)]
+    summary: AgentSummary,
+    applications: Option<ApplicationCounts>,
 }
 
 #[derive(Deserialize)]
@@ -48,20 +55,20 @@ impl FleetResponse {
     pub(super) fn into_report(self, only: &[String], now: Timestamp) -> Report {
         let Self { mut agents, mut held_deletions, mut problems } = self;
         problems.retain(|error| error.needs_action && now.duration_since(error.last) < ERROR_SHOWN_FOR);
-        agents.retain(|agent| is_wanted(agent.name.as_str(), only));
+        agents.retain(|agent| is_wanted(agent.summary.name.as_str(), only));
         held_deletions.retain(|agent, _| is_wanted(agent, only));
 
         let mut report = Report {
-            listed: Some(agents.iter().map(|agent| agent.name.to_string()).collect()),
-            resync_rounds: agents.iter().map(|agent| agent.session.resyncs).sum(),
-            resync_repaired: agents.iter().map(|agent| agent.session.repaired).sum(),
+            listed: Some(agents.iter().map(|agent| agent.summary.name.to_string()).collect()),
+            resync_rounds: agents.iter().map(|agent| agent.summary.session.resyncs).sum(),
+            resync_repaired: agents.iter().map(|agent| agent.summary.session.repaired).sum(),
             ..Report::default()
         };
-        for agent in agents {
+        for Agent { summary: agent, applications } in agents {
             let held = held_deletions.remove(agent.name.as_str());
             let error = problems.iter().find(|error| error.agent.as_deref() == Some(agent.name.as_str()));
             let warning = error.map(RecentError::describe);
-            report.rows.push(Row { held_deletions: held, warning, ..row_of(agent, now) });
+            report.rows.push(Row { held_deletions: held, warning, applications, ..row_of(agent, now) });
         }
         // The remaining deletions belong to agents that are no longer listed. They still wait for a confirmation.
         for (agent, held) in held_deletions {

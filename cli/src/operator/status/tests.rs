@@ -356,3 +356,11 @@ fn durations_are_short() {
     let texts: Vec<String> = [-1.0, 0.0042, 1.5, 60.0, 600.0, 7200.0, 400_000.0].map(span).into();
     assert_eq!(texts, ["over", "4ms", "1.5s", "60s", "10m", "2h", "4d"]);
 }
+
+#[test]
+fn broken_applications_come_before_the_counters() {
+    let mut answer = fleet_answer();
+    answer["agents"][0]["applications"] = json!({"total": 12, "synced": 11, "problems": 2});
+    assert_eq!(fleet_of(answer).row("here").unwrap().cells()[4..6], ["12", "2"]);
+    assert_eq!(HEADER[4..6], ["APPS", "BROKEN"]);
+}
