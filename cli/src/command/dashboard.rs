@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::get;
+use axum::routing::{get, post};
 use axum::{Json, Router};
 use clap::Args;
-use http::{StatusCode, Uri};
+use http::{HeaderMap, Method, StatusCode, Uri};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tiphys_net::http::server::HttpServer;
@@ -54,7 +54,10 @@ pub(super) async fn run(options: Options, targets: &Targets, stop: CancellationT
     output::line(&url)?;
     output::say("serving the web page; Ctrl-C ends it");
 
-    let api = Router::new().route("/api/{*rest}", get(forward)).with_state(Arc::new(upstream));
+    let api = Router::new()
+        .route("/api/{*rest}", get(forward))
+        .route("/api/rollouts/{name}/diff", post(forward))
+        .with_state(Arc::new(upstream));
     let page = tiphys_principal::local_web_page(api);
     let browser = async {
         if !options.no_browser && stop.run_until_cancelled(open_browser(&url)).await == Some(false) {
@@ -82,7 +85,7 @@ impl Upstream {
         warn_of_standby(&site).await;
         let principals = Mutex::new(Arc::new(ApiClient::of_principals(&site).await?.with_long_timeout()));
         let upstream = Self { site, principals };
-        match upstream.read("/api/applications?limit=1").await {
+        match upstream.read(Method::GET, "/api/applications?limit=1").await {
             // A standby answers 503 here. The page can still show its state.
             Err(error) if !error.is(StatusCode::SERVICE_UNAVAILABLE) => Err(error.failure),
             _ => Ok(upstream),
@@ -91,24 +94,33 @@ impl Upstream {
 
     /// Gets `path` from a principal. After any error but a 400, 404 or 409, it looks for the principals again, keeps them for
     /// later requests, and tries once more.
-    async fn read(&self, path: &str) -> Result<Value, ApiError> {
+    async fn read(&self, method: Method, path: &str) -> Result<Value, ApiError> {
         let known = Arc::clone(&self.principals.lock());
-        match known.get(path).await {
+        match known.call(method.clone(), path, None::<&()>).await {
             // A pod may have been replaced, or the token renewed.
             Err(error) if !error.is_answer() => {
                 let found = Arc::new(ApiClient::of_principals(&self.site).await?.with_long_timeout());
                 *self.principals.lock() = Arc::clone(&found);
-                found.get(path).await
+                found.call(method, path, None::<&()>).await
             }
             answer => answer,
         }
     }
 }
 
-/// Answers a GET of the page with the answer of a principal, which is asked with the user's kubeconfig. An error keeps its HTTP
+/// Answers a read of the page with the answer of a principal, which is asked with the user's kubeconfig. An error keeps its HTTP
 /// status, or becomes a 502 if it has none.
-async fn forward(State(upstream): State<Arc<Upstream>>, uri: Uri) -> Response {
-    match upstream.read(uri.path_and_query().map_or("", |path| path.as_str())).await {
+async fn forward(
+    State(upstream): State<Arc<Upstream>>,
+    method: Method,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Response {
+    // A foreign web site can make a browser send a POST, but not with this header.
+    if method == Method::POST && !headers.contains_key("x-tiphys-page") {
+        return StatusCode::FORBIDDEN.into_response();
+    }
+    match upstream.read(method, uri.path_and_query().map_or("", |path| path.as_str())).await {
         Ok(answer) => Json(answer).into_response(),
         Err(error) => {
             let status = error.status.unwrap_or(StatusCode::BAD_GATEWAY);

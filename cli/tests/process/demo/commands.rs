@@ -601,11 +601,13 @@ fn dashboard_passes_on_only_reads_for_loopback_names() {
            code ${url}api/cluster/pause --data ''
            code ${url}api/fleet --header 'Host: example.com'
            code $(cat standby)api/site
+           code ${url}api/rollouts/missing/diff --data ''
+           code ${url}api/rollouts/missing/diff --data '' --header 'X-Tiphys-Page: 1'
            curl --silent "${url}api/applications?search=guestbook-1+cluster-2"
            ! tiphys apps gestbook --problems"#,
     );
     assert!(
-        said.starts_with("200 400 405 421 200 {") && said.contains(r#""total":1,"totalGroups""#),
+        said.starts_with("200 400 405 421 200 403 404 {") && said.contains(r#""total":1,"totalGroups""#),
         "{said}"
     );
     assert!(said.contains(r#"no Application matches "gestbook""#), "{said}");

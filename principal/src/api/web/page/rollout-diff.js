@@ -36,6 +36,9 @@ function group({ applications, spec, resources, problem }) {
 }
 
 function content({ name, answer, failure }) {
+  if (failure?.status === 401) {
+    return h("p", "dim", "Differences show the contents of repositories, so they need a login. Open this page with ", h("code", null, "tiphys dashboard"), ".");
+  }
   if (failure) {
     return h("p", "bad", `Cannot show the differences: ${failure.message}. Try `, h("code", null, `tiphys rollout diff ${name}`), ".");
   }
