@@ -30,8 +30,9 @@ Examples:
 Exit codes:
   several agents   0: exit 0 everywhere; 1: failed somewhere;
                    125: did not run everywhere
-  one agent        that of the command; 124: timed out;
-                   125: did not run, or the outcome is unknown")]
+  one agent        that of the command; 123: left processes behind;
+                   124: timed out; 125: did not run, or the outcome is unknown
+  interrupted      130")]
 pub(super) struct Options {
     /// Name of the command
     #[arg(value_name = "COMMAND", required_unless_present = "list")]

@@ -169,7 +169,9 @@ impl Targets {
     /// Returns the entry of the local configuration that `--agent` names, or `None` without that flag.
     fn agent_entry(&self) -> Result<Option<Component>, Failure> {
         let Some(name) = self.agent() else { return Ok(None) };
-        self.local()?.entry(Part::Agent, name).map(Some)
+        let remedy = "this command needs the cluster's own API server, so --agent names an entry of `config add agent` here, and \
+                      no agent of the fleet; give --agent-context instead";
+        self.local()?.entry(Part::Agent, name).map(Some).map_err(|failure| failure.remedy(remedy))
     }
 
     /// The file that `--kubeconfig` names.

@@ -59,7 +59,9 @@ fn check_redis_of_server(findings: &mut Findings<'_>) {
 fn check_compression(findings: &mut Findings<'_>) {
     let facts = findings.facts;
     let expected = facts.redis_compression(SERVER);
-    if facts.config_maps.is_some() && facts.option("redis-compression-type").is_some_and(|own| own != expected) {
+    if facts.config_maps.is_some()
+        && facts.option("redis-compression-type").is_some_and(|own| own != expected)
+    {
         let what = format!("only Argo CD has redis.compression {expected}, so it shows no cluster's state");
         let change = Change::Parameter { key: "redis.compression.type", value: expected.to_owned() };
         findings.warn(Check::RedisCompression, what, remedy::of_tiphys(facts, Part::Principal, &[change]));

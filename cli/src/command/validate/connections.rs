@@ -45,7 +45,8 @@ fn diagnose(facts: &Facts, part: Part, probe: &Probe) -> (String, String) {
         let cause = "the password may have changed since its pod has started";
         return (cause.to_owned(), format!("{kubectl} rollout restart deployment {deployment}"));
     }
-    let Some((service, _port)) = facts.local_service(&probe.address).and_then(|found| found.split_once(':')) else {
+    let Some((service, _port)) = facts.local_service(&probe.address).and_then(|found| found.split_once(':'))
+    else {
         let port = probe.address.rsplit(':').next().unwrap_or_default();
         let rule = format!("networkPolicy: {{extraEgress: [{{ports: [{{port: {port}}}]}}]}}");
         let cause = "it is outside this namespace, so it needs a rule in the NetworkPolicy, and perhaps TLS";

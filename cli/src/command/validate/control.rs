@@ -100,7 +100,11 @@ pub(super) fn check_installation(findings: &mut Findings<'_>, part: &str) {
     if let Some(name) = &facts.installation.metadata.name
         && facts.stopped.contains(name)
     {
-        findings.warn(Check::WorkloadMissing, format!("the {part} is scaled to 0"), remedy::scale_up(facts, name));
+        findings.warn(
+            Check::WorkloadMissing,
+            format!("the {part} is scaled to 0"),
+            remedy::scale_up(facts, name),
+        );
     }
     for (kind, found) in [("applications", &facts.applications), ("appprojects", &facts.projects)] {
         if found.is_none() {

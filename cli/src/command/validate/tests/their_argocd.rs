@@ -32,7 +32,12 @@ async fn diagnosis(world: &World, service: ArgoCdService, address: &str, is_logi
     finding
 }
 
-async fn findings_with(world: &World, service: ArgoCdService, address: &str, is_login_refused: bool) -> Vec<Finding> {
+async fn findings_with(
+    world: &World,
+    service: ArgoCdService,
+    address: &str,
+    is_login_refused: bool,
+) -> Vec<Finding> {
     let mut control = gather::control_plane(&world.control, &OwnOptions::default()).await.unwrap();
     let error = Some("it has failed".to_owned());
     control.facts.probes = vec![Probe { service, address: address.to_owned(), error, is_login_refused }];
@@ -185,5 +190,9 @@ async fn other_compression_is_found_on_both_sides() {
     let pod = json!({"spec": {"containers": [{"name": "main", "image": "argocd", "args": arguments}]}});
     world.act(Change(Control, "deployment", "argocd-server", json!({"spec": {"template": pod}}))).await;
     let found = world.findings(false).await;
-    assert_eq!(found.iter().filter(|finding| finding.check.id() == "redis-compression").count(), 2, "{found:?}");
+    assert_eq!(
+        found.iter().filter(|finding| finding.check.id() == "redis-compression").count(),
+        2,
+        "{found:?}"
+    );
 }
