@@ -27,8 +27,9 @@ spec:
       expression: >-
         (object != null && has(object.metadata.labels) && 'tiphys.io/fleet-record' in object.metadata.labels) ||
         (oldObject != null && has(oldObject.metadata.labels) && 'tiphys.io/fleet-record' in oldObject.metadata.labels)
-    # The principal checks the rights of users who log in, and names them. On its port for metrics nobody logs in. A standby,
-    # which may delete ConfigMaps, copies commands. Add the name of your service account if it differs.
+    # The principal checks the rights of users who log in, and names them. With --metrics-login remote or changes, they need
+    # not log in. A standby, which may delete ConfigMaps, copies commands.
+    # Add the name of your service account if it differs.
     - name: is-not-checked-by-the-principal
       expression: >-
         !request.userInfo.username.startsWith('system:serviceaccount:' + request.namespace + ':argocd-agent-principal') ||

@@ -1,4 +1,7 @@
 //! `demo --distributed`: runs each principal and agent as a child process, and observes them through their metrics.
+//!
+//! With `--once`, memory is summed over all processes, so it counts the shared binary once for each. If the demo itself is
+//! killed, its children exit at once, and its temporary directory remains.
 
 mod arguments;
 mod child;

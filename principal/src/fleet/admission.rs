@@ -2,6 +2,8 @@
 //!
 //! Each login, request, join and renewal asks [`Admission`], which gathers the facts for [`rule`]. A refusal ends the agent's
 //! session, and deletes nothing on its cluster.
+//!
+//! Open sessions are judged again each second. A standby, which serves no agent, asks only about the blocklist and passwords.
 
 pub(crate) mod authenticator;
 mod rule;

@@ -6,6 +6,8 @@
 //!
 //! A watch can be limited to one Application, to some projects, or by the user's permissions, and the reads do not tell how.
 //! Therefore each step to another Application allows only a few fetches, and the page of a single Application allows none.
+//!
+//! If Argo CD splits a tree into shards, only the first shard is fetched in advance.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

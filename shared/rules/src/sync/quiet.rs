@@ -6,6 +6,11 @@
 //! is *settled*, and its times are of no further use to these readers until the spec changes.
 //!
 //! Argo CD's own readers are `checkAppWaitConditions` (3.4 to 3.6) and `ensureApplicationsReconciled` (3.6).
+//!
+//! With several `InvalidSpecError` conditions, Argo CD makes no comparison, but keeps renewing their times. Such a status is not
+//! sent either, unless a sync or a refresh is requested. A comparison for a refresh or a sync that the agent has seen while
+//! disconnected is sent when it reconnects. The first one after an edit can wait for the next interval if the agent restarts just
+//! then.
 
 use std::collections::HashMap;
 use std::time::Duration;

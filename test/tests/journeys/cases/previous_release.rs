@@ -1,6 +1,9 @@
 //! A running fleet is upgraded from the binary of the previous release to today's, and downgraded again.
 //!
 //! Each [`Transition`] begins with holds that one release has made, and ends when the other release has lifted them.
+//!
+//! Both releases run with today's CRDs and without RBAC, the test writes their certificates and cluster Secrets, and the CLI
+//! always has the principal's version. Except during the pause, a sync with a hook is running when a side is stopped.
 
 mod deletion;
 mod fleet;

@@ -1,4 +1,9 @@
 //! Decides when a report is too old to be shown, and answers the refreshes that cannot reach their cluster.
+//!
+//! An outage causes no sync of a progressive step, so it undoes no rollback. A step that is not `Synced`, or on which a user's
+//! sync waits, keeps its revisions. If the ApplicationSet counts it as healthy, the later steps do not wait for its cluster. If a
+//! step is rolled back on its cluster during the outage, the sync that is requested at its return fails, and the later steps wait
+//! for the next commit or a user's sync. Only the running principal remembers that.
 
 use std::time::Duration;
 

@@ -3,6 +3,9 @@
 //! One commit to a monorepo causes such a status for every Application of the fleet. Only these writes are limited, so all others
 //! overtake them. A deferred status is acknowledged at once: the agent would otherwise repeat it, and could not send a newer one
 //! of the same Application. If this process ends before the write, the next resync finds the difference.
+//!
+//! An agent of argocd-agent sends a lost status again after Argo CD's next comparison. A status that is not deferred waits only
+//! for the `Retry-After` of a 429.
 
 mod queue;
 

@@ -1,6 +1,9 @@
 //! Collects the votes of the clusters on a change, and decides which further clusters may get it.
 //!
 //! The same rules serve the change in progress and the accepted one, so latecomers meet the limits that all others have met.
+//!
+//! A cluster that goes offline after it got the change takes a place of `maxParallel` while its wave is open, and afterwards too
+//! if it was unhealthy when it left. For latecomers, the quorum of each earlier wave is taken of its clusters that are online.
 
 use std::collections::BTreeMap;
 
