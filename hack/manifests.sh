@@ -115,7 +115,7 @@ check_second_installation() {
   local base overlay=$scratch/second shared
   mkdir "$overlay"
   for base in principal agent-managed-cluster-wide; do
-    sed -n '/^# A second installation/,/^```/{/^```/!p}' docs/src/install.md |
+    sed -n '/^# A second installation/,/^```/{/^```/!p}' docs/src/kustomize.md |
       sed "s|\[principal\]|[$(realpath --relative-to "$overlay" "manifests/kustomize/$base")]|" >"$overlay/kustomization.yaml"
     kubectl kustomize "$overlay" >"$scratch/built.yaml"
     objects "manifests/kustomize/$base/install.yaml" >"$scratch/first.txt"
@@ -166,7 +166,7 @@ principal_connections() { # PRINCIPAL AGENT REDIS
 check_network() {
   local theirs ours names argocd redis site_port
   theirs=$(hack/argocd-manifests.sh)
-  site_port=$(sed -n 's/^ *principal.ha-peer-address: .*://p' docs/src/high-availability.md | sort -u)
+  site_port=$(sed -n 's/^ *principal.ha-peer-address: .*://p' docs/src/standby.md | sort -u)
   reach() { "${CARGO_TARGET_DIR:-target}/debug/bench" network "$@" || fail "wrong connections with $*"; }
 
   cat manifests/kustomize/{principal,agent-managed}/install.yaml <(echo ---) manifests/network/argocd-redis.yaml >"$scratch/bases.yaml"

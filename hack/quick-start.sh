@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the section "Run outside Kubernetes" of docs/src/install.md on real API servers. Fails if a command fails, or if
+# Runs the section "Run outside Kubernetes" of docs/src/outside-kubernetes.md on real API servers. Fails if a command fails, or if
 # the section has more than fifteen commands.
 #
 #   cargo build
@@ -10,7 +10,7 @@
 set -euo pipefail
 programs=$(cd "${1:?usage: hack/quick-start.sh FOLDER-OF-TIPHYS}" && pwd)
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-page=docs/src/install.md
+page=docs/src/outside-kubernetes.md
 limit=15
 
 scratch=$(mktemp -d)

@@ -90,13 +90,13 @@ step "the manual's commands for logs, log levels, the API and repositories"
 # A pod from before the upgrade can vanish while its log is read.
 eventually marked runbooks 1 cluster-0
 grep -m1 'agent connected' "$scratch/said"
-marked monitoring 1 cluster-0 | grep 'debug$'
+marked diagnostics 1 cluster-0 | grep 'debug$'
 hub create serviceaccount ops
 hub create clusterrolebinding ops --clusterrole cluster-admin --serviceaccount argocd:ops
 marked api 1 cluster-0
 says 'ends the pause.*Maintenance' tiphys fleet resume
 hub create secret generic repo-shop
-marked argo-cd-setup 1 cluster-0
+marked private-repositories 1 cluster-0
 says '^c2hvcA==$' hub get secret repo-shop --output 'jsonpath={.data.project}'
 
 step "the catalog needs its token, and answers by DNS"
@@ -183,7 +183,7 @@ for name in agent-agent application-controller redis; do
 done
 edge --namespace guestbook patch configmap guestbook --patch '{"data": {"message": "by hand"}}'
 eventually is_deployed second guestbook
-eventually marked troubleshooting 1 cluster-0
+eventually marked runbooks 2 cluster-0
 hub scale deployment argocd-agent-principal --replicas 2
 
 step "the agent joins again"
@@ -219,9 +219,9 @@ says 'a new CA would lock out' hub logs job/tiphys-pki
 says NotFound ca
 
 step "the manual's commands for a lost CA and for stopping Argo CD"
-marked certificates 2 cluster-0
+marked rotate-ca 1 cluster-0
 says 'BEGIN CERTIFICATE' hub get secret argocd-agent-ca --output 'go-template={{index .data "ca.crt" | base64decode}}'
-marked runbooks 2 cluster-0
+marked runbooks 3 cluster-0
 [ "$(sort -u "$scratch/marked" | wc -l)" -eq "$(cat docs/src/*.md | grep -c '^<!-- pods -->$')" ]
 
 step "uninstalling leaves the workload, and Argo CD as it was"

@@ -43,7 +43,7 @@ eventually says '"replaced":"former"' hub get configmap tiphys-agents-f --output
 follow gitops 'Remove'
 is_deployed first guestbook
 
-follow gitops 'One token'
+follow join-tokens 'One token'
 step "the token for many clusters gives its labels, and each name once"
 join_as() { TIPHYS_JOIN_CA_DATA=$(cat "$keys/ca.crt") tiphys join --server "$principal:443" --token "$token" --name "$1" --replace; }
 join_as store-1

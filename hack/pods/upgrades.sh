@@ -154,7 +154,7 @@ eventually says localhost/tools edge get pod argocd-application-controller-0 --o
 hub create serviceaccount ops
 hub create clusterrolebinding ops --clusterrole cluster-admin --serviceaccount argocd:ops
 kubectl config set-credentials "$(hub config view --minify --output 'jsonpath={.users[0].name}')" --token "$(hub create token ops)"
-follow upgrade-agents 'Repair'
+follow upgrade-recovery 'Repair'
 edge rollout status statefulset argocd-application-controller --timeout 3m
 eventually is_healthy argocd-core-edge-1
 publish revert

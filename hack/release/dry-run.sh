@@ -36,7 +36,7 @@ CASES
 
 # The charts pull the image with the tag of their version, so a reader who copies another one gets pods that cannot start.
 ! grep -rnoE '(example\.com/tiphys:|newTag: |targetRevision: )[0-9]+\.[0-9][0-9A-Za-z.-]*' \
-  docs/src/{install,machines}.md docs/examples/platform/agent.yaml | grep -v "[: ]$RELEASE_VERSION\$" >&2 ||
+  docs/src/{install,kustomize,machines}.md docs/examples/platform/agent.yaml | grep -v "[: ]$RELEASE_VERSION\$" >&2 ||
   fail "the lines above must name the version in Cargo.toml, $RELEASE_VERSION"
 
 # A script stands in for the binaries, whose build takes too long.

@@ -8,7 +8,8 @@ use tiphys_keeper::{Redactor, redaction};
 use tiphys_runner::CommandFile;
 use tiphys_runs::CommandRequest;
 
-const MANUAL: &str = include_str!("../../../docs/src/runner.md");
+const MANUAL: &str =
+    concat!(include_str!("../../../docs/src/runner.md"), include_str!("../../../docs/src/sessions.md"));
 
 fn order(parameters: &[(&str, &str)], args: &[&str]) -> CommandRequest {
     CommandRequest {

@@ -12,7 +12,8 @@ use crate::serve::{Cluster, Process, cluster};
 
 const MARK: &str = "<!-- run -->\n";
 /// Later pages use what earlier ones have created.
-const PAGES: [&str; 4] = ["embedded.md", "cli.md", "certificates.md", "install.md"];
+const PAGES: [&str; 6] =
+    ["embedded.md", "cli.md", "certificates.md", "rotate-ca.md", "compromise.md", "install.md"];
 
 /// The shell blocks of a page that follow `mark`.
 pub(crate) fn blocks(page: &str, mark: &str) -> Vec<String> {

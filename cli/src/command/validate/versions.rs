@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn manual_and_charts_name_the_supported_versions() {
-        let manual = include_str!("../../../../docs/src/upgrade.md");
+        let manual = include_str!("../../../../docs/src/limits.md");
         assert!(manual.contains(&format!("Argo CD {OLDEST_ARGOCD} to {NEWEST_ARGOCD}")));
         let chart = include_str!("../../../../manifests/helm/tiphys-agent/Chart.yaml");
         assert!(chart.contains(&format!(">= {OLDEST_KUBERNETES}.0")));
