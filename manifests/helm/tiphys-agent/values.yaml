@@ -41,7 +41,7 @@ join:
   token: ""
   # Secret with the token under the key `token`, instead of join.token. The Secret may be deleted once the agent has joined.
   existingSecret: ""
-  # Name of the agent. A declared token needs it, see docs/src/gitops.md.
+  # Name of the agent. A declared token needs it, see docs/src/join-tokens.md.
   name: ""
   # CA certificate of the control plane, as PEM text. A declared token needs it.
   ca: ""
@@ -233,7 +233,7 @@ podDisruptionBudget:
   # The Deployment has one pod: 1 lets nodes be drained, 0 blocks that until you delete the pod.
   maxUnavailable: 1
 
-# Requests and limits. See docs/src/install.md for sizing.
+# Requests and limits. See docs/src/sizing.md.
 resources:
   requests:
     cpu: 20m

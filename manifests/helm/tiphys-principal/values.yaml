@@ -70,7 +70,7 @@ runs:
   # if the kubeconfig has only a client certificate, and that user may create tokens in this namespace.
   operatorAccount: true
 
-# Fleet-wide keys and exports between clusters, see docs/src/catalog.md.
+# Fleet-wide keys and exports between clusters, see docs/src/catalog-sharing.md.
 catalog:
   # Turns them on. Create the namespace tiphys-catalog first: it holds the keys, so the chart neither creates nor deletes it.
   enabled: false
@@ -122,7 +122,7 @@ service:
   # Node port. With 0, Kubernetes chooses one.
   nodePort: 0
 
-# An Ingress for agents. It must pass TLS through, see docs/src/install.md. Also set service.type to ClusterIP.
+# An Ingress for agents. It must pass TLS through, see docs/src/networking.md. Also set service.type to ClusterIP.
 ingress:
   # Creates the Ingress.
   enabled: false
@@ -188,7 +188,7 @@ podDisruptionBudget:
   # Pods that may be evicted at once. With one replica, 0 blocks the draining of its node until you delete the pod.
   maxUnavailable: 1
 
-# Requests and limits. See docs/src/install.md for sizing.
+# Requests and limits. See docs/src/sizing.md.
 resources:
   requests:
     cpu: 100m

@@ -1,4 +1,4 @@
-//! Tells from the simulated world when the principal may give up on a cluster, by `docs/src/outage-rules.md`.
+//! Tells from the simulated world when the principal may give up on a cluster, by `docs/src/offline-clusters.md`.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Features that are used together. `docs/src/combinations.md` says how each pair behaves, and this table which test has it. A new
-//! feature needs a row in both. Tests use namespace-based mapping, except those for destination-based mapping.
+//! Features that are used together. `docs/src/limits.md` names the limited pairs, and this table the test of each pair. A new
+//! feature needs its rows here. Tests use namespace-based mapping, except those for destination-based mapping.
 //!
 //! | feature | with | test |
 //! |---|---|---|

@@ -38,7 +38,7 @@ These metrics of argocd-agent do not exist in Tiphys:
 | `rest_client_request_retries_total` | a retry counts as another request in `rest_client_requests_total` |
 | `argocd_agent_workqueue_*`, `argocd_principal_workqueue_*` | the queues differ: see `tiphys_principal_outbox_entries` and `tiphys_agent_outbox_entries` |
 | `grpc_server_*`, `grpc_client_*` | each agent has one stream: see the metrics for events |
-| `argocd_agent_ha_replication_events_total`, `argocd_agent_ha_resource_operation_errors_total` | a [standby](high-availability.md) watches resources; a copy that cannot be written raises `argocd_agent_ha_replication_lag_seconds` |
+| `argocd_agent_ha_replication_events_total`, `argocd_agent_ha_resource_operation_errors_total` | a [standby](standby.md) watches resources; a copy that cannot be written raises `argocd_agent_ha_replication_lag_seconds` |
 | `argocd_agent_replication_client_*` | there are no replicated events, sequence numbers or snapshots: see `argocd_agent_ha_replication_lag_seconds` and `argocd_agent_ha_replication_errors_total` |
 | `argocd_agent_replication_events_*`, `_queue_size`, `_replicas_connected`, `_forwarding_errors_total`, `_last_sequence_number` | the active site queues and forwards nothing for its standby |
 ";

@@ -76,7 +76,7 @@ fn draw_one(rng: &mut Rng, mistakes: Mistakes, agents: &[AgentPlan]) -> Mistake 
         Mistakes::Restore | Mistakes::RestoreRunning => {
             let place = if rng.bool() { Place::Control } else { Place::Cluster(agent) };
             let restart = kind == Mistakes::Restore;
-            // Under a running principal, repeated resource versions lose users' edits, as upgrade.md explains.
+            // Under a running principal, repeated resource versions lose users' edits, as backup.md explains.
             let bump = rng.bool() || place == Place::Control && !restart;
             Mistake::Restore { place, restart, bump }
         }
