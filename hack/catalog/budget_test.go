@@ -13,6 +13,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/hashicorp/consul/api"
 	"github.com/stretchr/testify/assert"
@@ -84,6 +85,12 @@ func TestBudget(t *testing.T) {
 	for _, connection := range idle {
 		require.NoError(t, connection.Close())
 	}
+	// Until the catalog has noticed their end, they take the room that the next step needs.
+	until(t, func(a *assert.CollectT) {
+		files, err := os.ReadDir(fmt.Sprintf("/proc/%d/fd", c.Pid))
+		require.NoError(a, err)
+		assert.Less(a, len(files), 200)
+	})
 	c.ready(t)
 	report("and 9,000 long heads")
 
@@ -176,10 +183,16 @@ func block(ctx context.Context, t *testing.T, c *catalog) int {
 		}
 	}
 	require.Greater(t, len(connections), 1000)
-	// Some end, so that the large reads are served.
-	for _, connection := range connections[:200] {
-		require.NoError(t, connection.Close())
-	}
-	until(t, func(a *assert.CollectT) { assert.Equal(a, http.StatusOK, c.status(a, "/v1/status/leader")) })
-	return len(connections) - 200
+	// Some end, so that the large reads are served. On a busy machine, queries that were still on their way take that room.
+	until(t, func(a *assert.CollectT) {
+		if len(connections) > 1000 {
+			for _, connection := range connections[:200] {
+				require.NoError(a, connection.Close())
+			}
+			connections = connections[200:]
+		}
+		time.Sleep(time.Second)
+		assert.Equal(a, http.StatusOK, c.status(a, "/v1/status/leader"))
+	})
+	return len(connections)
 }
