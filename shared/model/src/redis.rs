@@ -70,6 +70,9 @@ pub enum RedisAnswer {
         /// The name that the channel has at the control plane.
         #[serde(rename = "channelName", default)]
         channel: String,
+        /// True if each resource tree that the principal has read since the last other message is still current. Only Tiphys says so.
+        #[serde(rename = "unchanged", default, skip_serializing_if = "std::ops::Not::not")]
+        is_unchanged: bool,
     },
     Pong {},
 }
@@ -127,7 +130,7 @@ mod tests {
             ),
             (
                 json!({"pushFromSubscribe": {"channelName": "c"}}),
-                RedisAnswer::PushFromSubscribe { channel: "c".into() },
+                RedisAnswer::PushFromSubscribe { channel: "c".into(), is_unchanged: false },
             ),
             (json!({"pong": {}}), RedisAnswer::Pong {}),
         ] {

@@ -1,4 +1,4 @@
-//! Remembers which resource trees the principal has got, so that it is told only of changes. Pure.
+//! Remembers which resource trees the principal has got, so that it can be told that they are still current. Pure.
 //!
 //! Argo CD publishes a message after each comparison, even if the tree is the same (`SetAppResourcesTree`, Argo CD 3.4). The
 //! principal would then drop its cached tree, and each Refresh would take a second round trip to fetch it again.
@@ -24,12 +24,12 @@ impl TreeVersion {
     }
 }
 
-/// For each subscribed channel, the values that were sent since its last notification.
+/// For each subscribed channel, the values that were sent since the last news of a change.
 #[derive(Debug, Default)]
 pub(super) struct SentTrees(BTreeMap<String, BTreeSet<TreeVersion>>);
 
 impl SentTrees {
-    /// Notes that the principal is notified on this channel, and so trusts none of its earlier values.
+    /// Notes that the principal is told of a change on this channel, and so trusts none of its earlier values.
     pub(super) fn start_over(&mut self, channel: &str) {
         self.0.insert(channel.to_owned(), BTreeSet::new());
     }

@@ -13,7 +13,7 @@ use tiphys_model::timing::REDIS_SUBSCRIPTION_TTL;
 use tiphys_sync::redis::{Config, Error, Redis, Subscriber};
 use tiphys_sync::session::pump::Outgoing;
 use tokio::sync::Notify;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::event;
 use super::metrics::Metrics;
@@ -22,6 +22,8 @@ use super::translate::{KeyTranslator, LocalKey, Refused};
 
 /// How often expired subscriptions are removed.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
+/// If Redis takes longer to return a tree, that counts as changed, so that the message is not held up.
+const COMPARISON_TIMEOUT: Duration = Duration::from_millis(100);
 /// The most subscriptions that the principal may have in all, which bounds the agent's memory. Further ones are refused.
 const MAX_SUBSCRIPTIONS: usize = 16 * 1024;
 
@@ -146,7 +148,7 @@ impl Subscriptions {
             for channel in wanted.difference(&subscribed) {
                 redis.subscribe(channel).await?;
                 // Changes may have been missed before the subscription.
-                self.notify_principal(channel);
+                self.notify_principal(channel, false);
             }
             since.get_or_insert_with(Instant::now);
             if std::mem::take(is_unavailable) {
@@ -160,7 +162,10 @@ impl Subscriptions {
                 biased;
                 () = self.changed.notified() => {}
                 _ = expiry.tick() => self.expire(),
-                channel = redis.next() => self.notify_if_changed(&channel?).await?,
+                channel = redis.next() => {
+                    let channel = channel?;
+                    self.notify_principal(&channel, self.is_unchanged(&channel).await);
+                }
             }
         }
     }
@@ -179,24 +184,25 @@ impl Subscriptions {
         self.metrics.redis_proxy_subscriptions.set(number);
     }
 
-    /// Passes a message of Argo CD on, unless the principal has the present tree.
-    async fn notify_if_changed(&self, channel: &str) -> Result<(), Error> {
+    /// Returns true if the principal is known to have the present tree of a channel.
+    async fn is_unchanged(&self, channel: &str) -> bool {
         let keys = self.sent.lock().keys(channel);
         let mut present = BTreeSet::new();
         for key in keys {
-            present.insert(TreeVersion::new(&key, self.values.get(&key).await?.as_deref()));
+            let Ok(Ok(value)) = timeout(COMPARISON_TIMEOUT, self.values.get(&key)).await else {
+                return false;
+            };
+            present.insert(TreeVersion::new(&key, value.as_deref()));
         }
-        let is_current = self.sent.lock().are_current(channel, &present);
-        if !is_current {
-            self.notify_principal(channel);
-        }
-        Ok(())
+        self.sent.lock().are_current(channel, &present)
     }
 
-    /// Notifies the principal of a change in a local channel, once for each subscription, unless the channel's Application is not
+    /// Notifies the principal of a message on a local channel, once for each subscription, unless the channel's Application is not
     /// shared with the control plane. Notifications that wait in the outbox are merged.
-    fn notify_principal(&self, channel: &str) {
-        self.sent.lock().start_over(channel);
+    fn notify_principal(&self, channel: &str, is_unchanged: bool) {
+        if !is_unchanged {
+            self.sent.lock().start_over(channel);
+        }
         let subscribers: Vec<(String, Subscription)> = {
             let listeners = self.listeners.lock();
             let all = listeners.all.iter().filter(|(_, listener)| listener.local.name == channel);
@@ -206,10 +212,12 @@ impl Subscriptions {
             if !self.keys.is_shared(&listener.local.application) {
                 continue;
             }
-            let body = RedisAnswer::PushFromSubscribe { channel: listener.channel };
+            let body = RedisAnswer::PushFromSubscribe { channel: listener.channel, is_unchanged };
             let event = event(&uuid, listener.connection, body);
             let message = Outgoing::Message(Box::new(event));
-            self.keys.principal.outbox().fill(|outbox| outbox.request(format!("redis/{uuid}"), message));
+            // The news of a change must not be replaced by a later message without one.
+            let key = format!("redis/{uuid}/{is_unchanged}");
+            self.keys.principal.outbox().fill(|outbox| outbox.request(key, message));
         }
     }
 }

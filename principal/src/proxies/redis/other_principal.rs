@@ -10,10 +10,10 @@ use tiphys_core::body::{self, Body};
 use tiphys_core::process::tasks;
 use tiphys_model::redis::{RedisAnswer, RedisCommand};
 use tiphys_net::http::refusal::Refusal;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::remote::{self, Failure, Subscription};
+use super::remote::{self, Failure, Published, Subscription, Tree};
 use crate::fleet::sessions::Agent;
 use crate::fleet::sessions::pending_requests::NoAnswer;
 use crate::fleet::sessions::remote_sessions::RemoteSession;
@@ -24,6 +24,8 @@ const HOST: &str = "redis";
 /// Handles the Redis requests that other principals forward to this one.
 pub(crate) const HANDLER: (&str, ForwardedHandler) =
     (HOST, |_, agent, request| Box::pin(answer(agent, request.into_body())));
+/// The byte for a message whose tree is unchanged. Earlier releases take each byte for a change.
+const UNCHANGED: &[u8] = b"=";
 /// Size limit of an answer, in bytes. Agents send no larger messages.
 const MAX_ANSWER: usize = 256 << 20;
 /// Size limit of a forwarded command, and of the text of its refusal, in bytes.
@@ -62,11 +64,12 @@ pub(super) async fn subscribe(session: &RemoteSession, command: &RedisCommand) -
 
 impl Messages {
     /// Notifies `published` of each message. Cancels `session` when the subscription ends.
-    pub(super) async fn notify(mut self, published: Arc<Notify>, session: CancellationToken) {
+    pub(super) async fn notify(mut self, published: Arc<Published>, session: CancellationToken) {
         let _guard = session.clone().drop_guard();
         let read = async {
-            while let Some(Ok(_)) = self.0.frame().await {
-                published.notify_one();
+            while let Some(Ok(frame)) = self.0.frame().await {
+                let is_unchanged = frame.data_ref().is_some_and(|bytes| *bytes == UNCHANGED);
+                published.add(if is_unchanged { Tree::Unchanged } else { Tree::Changed });
             }
         };
         session.run_until_cancelled(read).await;
@@ -104,8 +107,11 @@ fn stream_messages(subscription: Subscription) -> Body {
     tasks::spawn(async move {
         let read = async {
             loop {
-                subscription.published.notified().await;
-                if sender.send(Bytes::from_static(b"\n")).await.is_err() {
+                let byte = match subscription.published.next().await {
+                    Tree::Changed => b"\n",
+                    Tree::Unchanged => UNCHANGED,
+                };
+                if sender.send(Bytes::from_static(byte)).await.is_err() {
                     return;
                 }
             }

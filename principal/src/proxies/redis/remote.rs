@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -36,21 +37,47 @@ pub(crate) enum Failure {
     UnexpectedAnswer,
 }
 
+/// What a message on a channel says of its resource tree.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Tree {
+    Changed,
+    Unchanged,
+}
+
+/// The messages of a subscription that have not been passed on, merged into one.
+#[derive(Debug, Default)]
+pub(super) struct Published {
+    arrived: Notify,
+    has_change: AtomicBool,
+}
+
+impl Published {
+    pub(super) fn add(&self, tree: Tree) {
+        self.has_change.fetch_or(tree == Tree::Changed, Ordering::SeqCst);
+        self.arrived.notify_one();
+    }
+
+    pub(super) async fn next(&self) -> Tree {
+        self.arrived.notified().await;
+        if self.has_change.swap(false, Ordering::SeqCst) { Tree::Changed } else { Tree::Unchanged }
+    }
+}
+
 /// The Redis requests and subscriptions that wait for messages from one agent.
 #[derive(Debug, Default)]
 pub(crate) struct PendingRedisRequests {
     answers: PendingRequests<RedisAnswer>,
     /// The subscriber to notify of messages, by the ID of the subscription's connection.
-    subscriptions: Mutex<HashMap<String, Arc<Notify>>>,
+    subscriptions: Mutex<HashMap<String, Arc<Published>>>,
 }
 
 impl PendingRedisRequests {
     /// Passes a response to the request or subscription that waits for it. Late responses are dropped.
     pub(crate) fn take(&self, response: RedisResponse) {
         let RedisResponse { uuid, connection, body } = response;
-        if matches!(body, RedisAnswer::PushFromSubscribe { .. }) {
+        if let RedisAnswer::PushFromSubscribe { is_unchanged, .. } = body {
             match self.subscriptions.lock().get(&connection) {
-                Some(published) => published.notify_one(),
+                Some(published) => published.add(if is_unchanged { Tree::Unchanged } else { Tree::Changed }),
                 None => tracing::debug!(connection, "ignoring a message for a subscription that has ended"),
             }
             return;
@@ -123,7 +150,7 @@ pub(crate) struct Subscription {
     /// The ID under which the agent knows the subscription. It is empty if another principal has subscribed for this one.
     connection: String,
     /// Notified of each message on the channel.
-    pub(super) published: Arc<Notify>,
+    pub(super) published: Arc<Published>,
     /// The task that reads the messages from another principal, if the agent is connected to that one.
     reader: Option<AbortOnDropHandle<()>>,
 }
@@ -138,7 +165,7 @@ impl Subscription {
         if let Some(remote) = agent.remote_session() {
             let messages = other_principal::subscribe(&remote, &command).await?;
             let session = remote.cancel.child_token();
-            let published = Arc::new(Notify::new());
+            let published = Arc::new(Published::default());
             let task = tasks::spawn(messages.notify(Arc::clone(&published), session.clone()));
             let reader = Some(AbortOnDropHandle::new(task));
             return Ok(Self { agent, session, connection: String::new(), published, reader });
@@ -147,7 +174,7 @@ impl Subscription {
         let session = agent.session_token().ok_or(NoAnswer::NotConnected)?;
         // Each subscription needs its own connection: it can only be ended by not pinging the connection any more.
         let connection = random_uuid();
-        let published = Arc::new(Notify::new());
+        let published = Arc::new(Published::default());
         let pending = agent.state::<PendingRedisRequests>();
         pending.subscriptions.lock().insert(connection.clone(), Arc::clone(&published));
         let subscription = Self { agent, session, connection, published, reader: None };

@@ -19,7 +19,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::remote::{Failure, Subscription};
+use super::remote::{Failure, Subscription, Tree};
 use super::route::agent_of;
 use crate::fleet::sessions::Agent;
 use crate::fleet::sessions::pending_requests::NoAnswer;
@@ -257,7 +257,11 @@ impl Subscriptions {
             tokio::select! {
                 biased;
                 failure = &mut lost => return Some(failure),
-                () = subscription.published.notified() => self.record_message(channel),
+                tree = subscription.published.next() => match tree {
+                    Tree::Changed => self.record_message(channel),
+                    // A browser that has missed a message catches up with this one.
+                    Tree::Unchanged => self.notify(channel),
+                },
                 changed = routing.changed() => {
                     let is_still_owner = self.connected_agent(channel).is_some_and(|owner| Arc::ptr_eq(&owner, agent));
                     if changed.is_err() || !is_still_owner {

@@ -182,3 +182,24 @@ async fn offline_tree_after_restart_comes_from_status() {
     let node = Fleet::until("the tree", async || first_node(&mut connection).await).await;
     assert_eq!(node, json!(["colour", "Unknown"]));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn message_without_a_change_keeps_the_cached_tree() {
+    let stage = Stage::managed().await;
+    stage.create("shop").await;
+    stage.cluster.keep(&tree("shop"), b"one".into());
+    let mut connection = stage.connection().await;
+    let mut pubsub = stage.pubsub().await;
+    pubsub.subscribe(changes("edge_shop")).await.unwrap();
+    assert_eq!(next(&mut pubsub).await, changes("edge_shop"), "the start of the subscription");
+
+    // On a busy machine, the agent gives some comparisons up.
+    let asked = || stage.fleet.figure("argocd_principal_redis_proxy_requests_total");
+    let before = asked();
+    for _ in 0..20 {
+        assert_eq!(connection.get::<_, String>(tree("edge_shop")).await.unwrap(), "one");
+        assert_eq!(stage.cluster.publish(&changes("shop")), 1);
+        assert_eq!(next(&mut pubsub).await, changes("edge_shop"));
+    }
+    assert!(asked() - before < 10, "{} requests", asked() - before);
+}

@@ -210,6 +210,11 @@ async fn answer(
             });
             Response::new(body::boxed(StreamBody::new(first.chain(broken))))
         }
+        // Each answer differs, so that a cached one can be told.
+        "/apis/batch/v1" | "/apis/example.com/v1" => {
+            let response = Response::builder().header("content-type", "application/json");
+            response.body(body::full(fastrand::u64(..).to_string())).unwrap()
+        }
         "/api/v1/nodes" => std::future::pending().await,
         other => {
             let mut response = Response::new(body::full(format!("nothing at {other}")));

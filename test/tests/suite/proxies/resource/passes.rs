@@ -104,3 +104,20 @@ fn exec(pod: &str, method: &Method, protocol: &str) -> Request<Body> {
     request.headers_mut().insert(UPGRADE, protocol.parse().unwrap());
     request
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_built_in_discovery_is_cached_for_a_session() {
+    let (mut fleet, _backend) = with_backend().await;
+    let client = client_of(&fleet, "edge").await;
+    let first = get(&client, "/apis/batch/v1").await;
+    assert_eq!(get(&client, "/apis/batch/v1").await, first);
+    assert_ne!(get(&client, "/apis/example.com/v1").await, get(&client, "/apis/example.com/v1").await);
+
+    fleet.kill_agent("edge");
+    fleet.start_agent("edge");
+    Fleet::until("a new document", async || {
+        let (status, document) = get(&client, "/apis/batch/v1").await;
+        (status == 200 && document != first.1).then_some(())
+    })
+    .await;
+}
