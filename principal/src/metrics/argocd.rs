@@ -251,7 +251,8 @@ impl Scrape {
                 self.application_labels.set(&[namespace, name, project], object.metadata.labels.as_ref());
                 // `increase` does not see the first value of a series. Without this 0, it would miss the first failure after each
                 // move of the agent to another replica.
-                let last = application.operation_phase().filter(OperationPhase::has_failed);
+                let last =
+                    application.overview().last_operation.phase.clone().filter(OperationPhase::has_failed);
                 for phase in last.into_iter().chain([OperationPhase::Failed]) {
                     counts.entry((phase.as_str().to_owned(), false)).or_default();
                 }
@@ -275,8 +276,8 @@ fn set_application(info: &mut Family, conditions: &mut Family, object: &Object, 
 
     let autosync = if spec.sync_policy().automated().is_some() { "true" } else { "false" };
     let repository = repository_label(spec);
-    let sync = application.sync_status().unwrap_or(SyncStatus::Unknown);
-    let health = application.health_status().unwrap_or(HealthStatus::Unknown);
+    let sync = application.overview().sync.clone().unwrap_or(SyncStatus::Unknown);
+    let health = application.overview().health.clone().unwrap_or(HealthStatus::Unknown);
     let operation = if object.is_deleting() {
         "delete"
     } else if application.operation().is_some_and(Operation::is_sync) {
@@ -299,7 +300,7 @@ fn set_application(info: &mut Family, conditions: &mut Family, object: &Object, 
     info.add(&labels, 1.0);
 
     let mut counts: BTreeMap<&str, f64> = BTreeMap::new();
-    let kinds = application.conditions().filter_map(type_if_present);
+    let kinds = application.overview().conditions().filter_map(type_if_present);
     for kind in kinds.filter(|kind| kind.len() <= MAX_CONDITION_TYPE).take(MAX_CONDITIONS) {
         *counts.entry(kind).or_default() += 1.0;
     }

@@ -25,6 +25,7 @@ impl Family {
 
     /// Adds a series. `labels` has a value for each label of the description, and differs from those of all other series.
     pub(super) fn add(&mut self, labels: &[&str], value: f64) {
+        debug_assert_eq!(labels.len(), self.description.variable_labels.len());
         let pair = |(name, value): (&String, &&str)| {
             let mut pair = LabelPair::default();
             pair.set_name(name.clone());

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use tiphys_model::argocd::{Application, OperationPhase};
+use tiphys_model::argocd::{Application, OperationPhase, OperationTimes};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Kind, Object, ResourceKey};
 
@@ -28,15 +28,13 @@ pub(crate) struct EndedSync {
 
 impl LastSync {
     pub(crate) fn of(object: &Object) -> Self {
-        let application = Application::of(object);
-        let started = application.operation_started_at().and_then(|time| time.parse().ok());
-        let finished = application.operation_finished_at().and_then(|time| time.parse().ok());
-        let phase = application.operation_phase().filter(OperationPhase::has_ended);
+        let OperationTimes { phase, started, finished, is_dry_run } =
+            Application::of(object).overview().last_operation.clone();
+        let phase = phase.filter(OperationPhase::has_ended);
         let (Some(phase), Some(finished)) = (phase, finished) else {
             let created = object.metadata.creation_timestamp.as_ref().map(|time| time.0);
             return Self::OpenSince(started.or(created).unwrap_or_default());
         };
-        let is_dry_run = application.last_operation().is_some_and(|operation| operation.sync().is_dry_run());
         Self::Ended(EndedSync { phase, is_dry_run, started: started.unwrap_or(finished), finished })
     }
 

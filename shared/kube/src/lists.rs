@@ -130,6 +130,7 @@ pub(crate) async fn request_bounded_page<K>(
     api: &Api<K>,
     params: &ListParams,
     max_bytes: u64,
+    parse: Parse<K>,
 ) -> Result<Option<(Page<K>, u64)>, kube::Error>
 where
     K: Resource + Clone + DeserializeOwned,
@@ -143,7 +144,7 @@ where
         return Ok(None);
     }
     let text = String::from_utf8(bytes).map_err(kube::Error::FromUtf8)?;
-    Ok(Some((page(&text).map_err(kube::Error::SerdeError)?, length)))
+    Ok(Some((page_by_object(&text, parse).map_err(kube::Error::SerdeError)?, length)))
 }
 
 /// Parses the response to a list request. If that fails as a whole, each object is parsed by itself.
@@ -151,8 +152,12 @@ pub(crate) fn page<K: DeserializeOwned>(text: &str) -> serde_json::Result<Page<K
     if let Ok(Fields { metadata, items }) = from_str(text) {
         return Ok(Page { metadata, items: items.into_iter().flatten().map(Ok).collect() });
     }
+    page_by_object(text, |text| from_str(text))
+}
+
+fn page_by_object<K>(text: &str, parse: Parse<K>) -> serde_json::Result<Page<K>> {
     let Fields::<&RawValue> { metadata, items } = from_str(text)?;
-    let items = items.into_iter().flatten().map(|object| item(object.get(), |text| from_str(text)));
+    let items = items.into_iter().flatten().map(|object| item(object.get(), parse));
     Ok(Page { metadata, items: items.collect::<Result<_, _>>()? })
 }
 

@@ -132,12 +132,17 @@ impl Outbound {
         let Some(name) = new.or(old).map(|project| project.name()) else { return };
         let inventory = &self.inventory;
         let mapping = inventory.mapping();
+        // At the start, all AppProjects are new, and no agent is there yet.
+        let agents: Vec<_> = inventory.agents().of_mode(Mode::Managed).collect();
+        if agents.is_empty() {
+            return;
+        }
         let mut repositories = inventory.store(Kind::Repository).all();
         repositories.retain(|repository| project_of_repository(repository).as_deref() == Some(name));
         let is_new_and_used = old.is_none()
             && inventory.application_store().all().iter().any(|application| project_of(application) == name);
 
-        for agent in inventory.agents().of_mode(Mode::Managed) {
+        for agent in agents {
             let before = old.filter(|old| mapping.project_matches(old, &agent.name));
             let after = new.filter(|new| mapping.project_matches(new, &agent.name));
             self.send_change(&agent, Kind::AppProject, before, after);

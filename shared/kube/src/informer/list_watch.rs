@@ -279,7 +279,7 @@ where
         let params = ListParams { continue_token: token, ..self.list_params(self.page_size) };
         // A page of one object cannot be made smaller, so it may have any size.
         let max_bytes = if self.page_size > 1 { MAX_PAGE_BYTES } else { u64::MAX };
-        let read = lists::request_bounded_page(&self.api, &params, max_bytes).await;
+        let read = lists::request_bounded_page(&self.api, &params, max_bytes, self.parse).await;
         let Some((page, bytes)) = read.map_err(Error::InitialListFailed)? else {
             self.page_size = self.page_size.div_ceil(PAGE_STEP);
             self.phase = Phase::Page(params.continue_token);

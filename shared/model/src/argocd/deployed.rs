@@ -165,14 +165,36 @@ impl LastComparison<'_> {
     }
 }
 
+/// How far the last operation has come.
+#[derive(Clone, Debug, Default)]
+pub struct OperationTimes {
+    pub phase: Option<OperationPhase>,
+    pub started: Option<Timestamp>,
+    pub finished: Option<Timestamp>,
+    pub is_dry_run: bool,
+}
+
 impl<'a> LastOperation<'a> {
+    pub(super) fn times(&self) -> OperationTimes {
+        OperationTimes {
+            phase: self.phase.clone(),
+            started: time(&self.started_at),
+            finished: time(&self.finished_at),
+            is_dry_run: self.is_dry_run(),
+        }
+    }
+
+    fn is_dry_run(&self) -> bool {
+        self.operation["sync"]["dryRun"] == true
+    }
+
     /// Returns false if the operation says nothing about the cluster's present state. That is so for a dry run, and for a failed
     /// sync whose change has been reverted: the Application is then `Synced`, and Argo CD starts no sync that would replace it.
     ///
     /// A failed `Sync` or `PostSync` hook still counts. The change may have been applied by then, so any later commit to the
     /// repository would look like a revert.
     pub(super) fn is_relevant(&self, comparison: &LastComparison<'_>) -> bool {
-        if self.operation["sync"]["dryRun"] == true {
+        if self.is_dry_run() {
             return false;
         }
         let Some(result) = &self.sync_result else { return true };

@@ -5,7 +5,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::deployed::{Deployed, FailedSync, LastComparison, LastOperation, SyncRecord};
+use super::deployed::{Deployed, FailedSync, LastComparison, LastOperation, OperationTimes, SyncRecord};
 use super::overlay::{Outage, split_status};
 use super::reason::reason_in_status;
 use super::states::{HealthStatus, SyncStatus};
@@ -45,6 +45,8 @@ pub struct Overview {
     pub failed_step: Option<String>,
     /// The message of a sync that is still running.
     pub progress: Option<String>,
+    /// The last operation that users see, even if it says nothing about the present state.
+    pub last_operation: OperationTimes,
     conditions: Value,
     outage: Option<Box<Outage>>,
 }
@@ -93,6 +95,7 @@ impl Overview {
         let fields: Fields<'_> = serde_json::from_str(status).unwrap_or_default();
         let comparison = fields.sync.unwrap_or_default();
         let sync = SyncStatus::read(&comparison.status);
+        let last_operation = fields.operation_state.as_ref().map(LastOperation::times).unwrap_or_default();
         let operation =
             fields.operation_state.filter(|operation| operation.is_relevant(&comparison)).unwrap_or_default();
         let failed_sync = operation.failure();
@@ -115,6 +118,7 @@ impl Overview {
             failed_sync,
             failed_step,
             progress,
+            last_operation,
             conditions: fields.conditions,
         };
 
