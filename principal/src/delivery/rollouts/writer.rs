@@ -61,7 +61,10 @@ impl<'a> Writer<'a> {
     /// Adds a problem to the report of each plan that needs a record whose write has failed recently, so that its
     /// rollout shows as not ready. A report that has a problem already keeps that one.
     pub(super) fn add_problems(&mut self, plans: &mut [Plan]) {
-        self.failures.retain(|_, failure| failure.time.elapsed() < 2 * RETRY_DELAY);
+        // While the API server has asked for a delay, its refusal is the reason for which nothing is written.
+        if self.limit.delayed_until(Instant::now()).is_none() {
+            self.failures.retain(|_, failure| failure.time.elapsed() < 2 * RETRY_DELAY);
+        }
         if self.failures.is_empty() {
             return;
         }
@@ -177,16 +180,18 @@ impl<'a> Writer<'a> {
     fn batch<'p>(
         &self,
         queues: &[&'p [Edit]],
-        lost: impl Iterator<Item = &'p AgentName> + Clone,
+        lost: impl Iterator<Item = &'p AgentName>,
         size: usize,
     ) -> Vec<(&'p AgentName, Vec<&'p Edit>)> {
         // This yields the agent of each queue's first edit, then that of each queue's second edit, and so on.
         let longest = queues.iter().map(|queue| queue.len()).max().unwrap_or_default();
         let in_turns = (0..longest).flat_map(|index| queues.iter().filter_map(move |queue| queue.get(index)));
-        let candidates = lost.chain(in_turns.map(|edit| &edit.agent));
+        let mut candidates: Vec<&AgentName> = lost.chain(in_turns.map(|edit| &edit.agent)).collect();
+        // Records that fail slowly must not use up the time of all others.
+        candidates.sort_by_cached_key(|agent| self.failures.contains_key(&name_of_entries(agent)));
 
         let mut unchosen: BTreeMap<&AgentName, Vec<&Edit>> =
-            candidates.clone().map(|agent| (agent, Vec::new())).collect();
+            candidates.iter().copied().map(|agent| (agent, Vec::new())).collect();
         for edit in queues.iter().copied().flatten() {
             unchosen.entry(&edit.agent).or_default().push(edit);
         }
