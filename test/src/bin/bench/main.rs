@@ -4,11 +4,9 @@ mod agents;
 mod beside;
 mod catalog;
 mod chaos;
-mod crds;
 mod failover;
 mod fleet;
 mod histories;
-mod join;
 mod kafka;
 mod manifests;
 mod messages;
@@ -21,7 +19,6 @@ mod principals;
 mod propagation;
 mod proxy;
 mod resync;
-mod revoke;
 mod rollout;
 mod rotation;
 mod rules;
@@ -42,12 +39,9 @@ enum Bench {
     Beside(beside::Options),
     Catalog(catalog::Options),
     Chaos(chaos::Options),
-    #[command(alias = "definitions")]
-    Crds(crds::Options),
     Failover(failover::Options),
     Fleet(fleet::Options),
     Histories(histories::Options),
-    Join(join::Options),
     Kafka(kafka::Options),
     Manifests(manifests::Options),
     Messages(messages::Options),
@@ -60,7 +54,6 @@ enum Bench {
     Propagation(propagation::Options),
     Proxy(proxy::Options),
     Resync(resync::Options),
-    Revoke(revoke::Options),
     Rollout(rollout::Options),
     Rotation(rotation::Options),
     Rules(rules::Options),
@@ -75,11 +68,9 @@ fn main() -> ExitCode {
         Bench::Beside(options) => beside::main(options),
         Bench::Catalog(options) => catalog::main(options),
         Bench::Chaos(options) => chaos::main(options),
-        Bench::Crds(options) => crds::main(options),
         Bench::Failover(options) => failover::main(options),
         Bench::Fleet(options) => fleet::main(options),
         Bench::Histories(options) => histories::main(options),
-        Bench::Join(options) => join::main(options),
         Bench::Kafka(options) => kafka::main(options),
         Bench::Manifests(options) => manifests::main(options),
         Bench::Messages(options) => messages::main(options),
@@ -92,7 +83,6 @@ fn main() -> ExitCode {
         Bench::Propagation(options) => propagation::main(options),
         Bench::Proxy(options) => proxy::main(options),
         Bench::Resync(options) => resync::main(options),
-        Bench::Revoke(options) => revoke::main(options),
         Bench::Rollout(options) => rollout::main(options),
         Bench::Rotation(options) => rotation::main(options),
         Bench::Rules(options) => program::exit(rules::main(&options)),

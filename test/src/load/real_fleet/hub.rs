@@ -1,6 +1,7 @@
 //! The control plane: the etcd and kube-apiserver of `hack/kube.sh`, Argo CD without an application controller, and a principal.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -164,12 +165,15 @@ impl Hub {
         output_of(kubectl.arg("--kubeconfig").arg(self.control.cluster.kubeconfig())).await.map(drop)
     }
 
-    /// Reads the principal's metrics at an interval. It returns only with an error.
-    pub(super) async fn scrape(&self) -> anyhow::Result<()> {
+    /// Reads the principal's metrics at an interval. Never returns.
+    pub(super) async fn scrape(&self) -> Infallible {
         let mut ticks = interval_at(Instant::now() + SCRAPE_INTERVAL / 2, SCRAPE_INTERVAL);
         loop {
             ticks.tick().await;
-            page(self.metrics_port, "/metrics").await.context("cannot scrape the principal")?;
+            // A principal that is starting may not listen yet.
+            if let Err(error) = page(self.metrics_port, "/metrics").await {
+                eprintln!("cannot scrape the principal: {error}");
+            }
         }
     }
 

@@ -180,7 +180,7 @@ impl<'a> Stage<'a> {
         tokio::select! {
             done = work => Ok(done),
             Err(error) = self.controllers.poll(self.plan.polling) => Err(error),
-            Err(error) = self.hub.scrape() => Err(error),
+            never = self.hub.scrape() => match never {},
         }
     }
 
