@@ -2,5 +2,6 @@
 
 pub(crate) mod backlog;
 pub(crate) mod holds;
+mod malformed;
 pub(crate) mod outages;
 pub(crate) mod quiet;
