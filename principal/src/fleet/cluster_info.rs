@@ -24,11 +24,13 @@ use tiphys_sync::session::topic::{Outcome, Topic};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use crate::component::Component;
+use crate::component::{Component, WaitingFor};
 use crate::fleet::sessions::{Agents, SessionHandle, SessionHealth};
 use crate::routing::cluster_view::ClusterView;
 use crate::routing::clusters::Clusters;
 
+/// How long the principal's start waits for Redis.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long Redis keeps an entry that is not written again. Argo CD uses the same time.
 const ENTRY_EXPIRY: Duration = Duration::from_secs(600);
 /// Unchanged entries are written again this often, before they expire.
@@ -146,6 +148,15 @@ impl ClusterReports {
 
 #[tonic::async_trait]
 impl Component for ClusterReports {
+    /// Rollouts must not compare the manifests of an offline cluster without its API versions. Agents do not need Redis, though.
+    async fn ready(&self, _waiting_for: WaitingFor<'_>) {
+        let Some(writer) = &self.writer else { return };
+        let loaded = tokio::time::timeout(LOAD_TIMEOUT, writer.load_api_versions()).await;
+        if let Err(error) = loaded.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            tracing::info!(%error, "the API versions of offline clusters are read later");
+        }
+    }
+
     async fn run(&self, cancel: CancellationToken) {
         if let Some(writer) = &self.writer {
             cancel.run_until_cancelled(writer.write_changes()).await;
@@ -194,6 +205,23 @@ impl ClusterViewWriter {
         }
     }
 
+    /// Returns the entry of a cluster, or `None` if it is missing or cannot be decoded.
+    async fn read(&self, key: &str) -> Result<Option<ClusterInfo>, redis::Error> {
+        let entry = self.redis.get(key).await?;
+        Ok(entry.and_then(|entry| ClusterInfo::decode(&entry, self.compression).ok()))
+    }
+
+    async fn load_api_versions(&self) -> Result<(), redis::Error> {
+        for agent in self.clusters.agents() {
+            if let Some(server) = self.clusters.names(&agent).server
+                && let Some(stored) = self.read(&ClusterInfo::key(&server, self.compression)).await?
+            {
+                self.view.set_api_versions(&agent, &stored.api_versions);
+            }
+        }
+        Ok(())
+    }
+
     /// Writes the entries of agents as they are marked, and those of all agents every [`REFRESH`]. Never returns.
     async fn write_changes(&self) {
         let mut refresh = tokio::time::interval_at(Instant::now() + REFRESH, REFRESH);
@@ -236,8 +264,7 @@ impl ClusterViewWriter {
             return Ok(());
         };
         let key = ClusterInfo::key(&server, self.compression);
-        let stored = self.redis.get(&key).await?;
-        let stored = stored.and_then(|entry| ClusterInfo::decode(&entry, self.compression).ok());
+        let stored = self.read(&key).await?;
         let known = self.agents.get(agent);
         // Redis is how the API versions reach the other replicas, and outlast a restart.
         let is_here = known.as_ref().is_some_and(|agent| agent.connected_since().is_some());
