@@ -135,7 +135,9 @@ labels:
 {{- /* An expression that selects the pods of these components of Argo CD: (list . "server" "redis") */ -}}
 {{- define "tiphys-agent.argoCDPods" -}}
 {{- $prefix := printf "%s-" (include "tiphys-agent.argoCDName" (first .)) -}}
-{key: app.kubernetes.io/name, operator: In, values: [{{ $prefix }}{{ rest . | join (print ", " $prefix) }}]}
+{{- /* In Argo CD's Helm chart, HAProxy keeps its label whatever nameOverride says. */ -}}
+{{- $haproxy := and (has "redis-ha-haproxy" (rest .)) (ne $prefix "argocd-") | ternary ", argocd-redis-ha-haproxy" "" -}}
+{key: app.kubernetes.io/name, operator: In, values: [{{ $prefix }}{{ rest . | join (print ", " $prefix) }}{{ $haproxy }}]}
 {{- end }}
 
 {{- /*

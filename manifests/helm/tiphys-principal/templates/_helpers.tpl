@@ -160,7 +160,9 @@ labels:
 {{- /* An expression that selects the pods of these components of Argo CD: (list . "server" "redis") */ -}}
 {{- define "tiphys-principal.argoCDPods" -}}
 {{- $prefix := printf "%s-" (include "tiphys-principal.argoCDName" (first .)) -}}
-{key: app.kubernetes.io/name, operator: In, values: [{{ $prefix }}{{ rest . | join (print ", " $prefix) }}]}
+{{- /* In Argo CD's Helm chart, HAProxy keeps its label whatever nameOverride says. */ -}}
+{{- $haproxy := and (has "redis-ha-haproxy" (rest .)) (ne $prefix "argocd-") | ternary ", argocd-redis-ha-haproxy" "" -}}
+{key: app.kubernetes.io/name, operator: In, values: [{{ $prefix }}{{ rest . | join (print ", " $prefix) }}{{ $haproxy }}]}
 {{- end }}
 
 {{- /*
