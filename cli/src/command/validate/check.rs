@@ -132,6 +132,8 @@ pub(in crate::command) enum Check {
     RedisUnreachable,
     /// The principal or a cluster's Argo CD has another `redis.compression` than Argo CD's server.
     RedisCompression,
+    /// Argo CD has a `redis.db`, and Tiphys uses only the database 0.
+    RedisDatabase,
     /// The running principal cannot connect to Argo CD's repo-server.
     RepoServerUnreachable,
     /// Argo CD's controller exports labels of Applications or clusters as metrics, and the principal does not.

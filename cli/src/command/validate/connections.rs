@@ -6,7 +6,7 @@ use tiphys_core::process::options::ArgoCdService::{self, Redis, RepoServer};
 use super::check::Check;
 use super::finding::Findings;
 use super::remedy::{self, Change};
-use super::snapshot::{Facts, REDIS_ADDRESS, REPO_SERVER_ADDRESS};
+use super::snapshot::{Facts, REDIS_ADDRESS, REDIS_DATABASE, REPO_SERVER_ADDRESS};
 use crate::operator::argocd::{self, CONTROLLER, Component, Installer, REPO_SERVER, SERVER};
 use crate::operator::installation::Part;
 use crate::operator::probes::Probe;
@@ -14,6 +14,12 @@ use crate::operator::shell;
 
 pub(super) fn check(findings: &mut Findings<'_>, part: Part) {
     let facts = findings.facts;
+    if let Some(database) = facts.values_of(facts.container(CONTROLLER), REDIS_DATABASE).pop()
+        && !["", "0"].contains(&database)
+    {
+        let what = format!("Argo CD uses database {database} of Redis, and the {} only 0", part.name());
+        findings.warn(Check::RedisDatabase, what, "remove redis.db from Argo CD, and restart its components");
+    }
     for probe in &facts.probes {
         let Some(error) = &probe.error else { continue };
         let (check, service) = match probe.service {
@@ -42,7 +48,7 @@ fn diagnose(facts: &Facts, part: Part, probe: &Probe) -> (String, String) {
     };
     if probe.is_login_refused {
         let kubectl = shell::kubectl(&facts.access, &facts.namespace);
-        let cause = "the password may have changed since its pod has started";
+        let cause = "the password may have changed since its pod has started; a user name needs --redis-creds-dir-path";
         return (cause.to_owned(), format!("{kubectl} rollout restart deployment {deployment}"));
     }
     let Some((service, _port)) = facts.local_service(&probe.address).and_then(|found| found.split_once(':'))

@@ -36,6 +36,8 @@ pub(super) struct ComponentOption {
 
 pub(super) const REDIS_ADDRESS: ComponentOption =
     ComponentOption { flag: "--redis", variables: &["REDIS_SERVER"], key: "redis.server" };
+pub(super) const REDIS_DATABASE: ComponentOption =
+    ComponentOption { flag: "--redisdb", variables: &["REDISDB"], key: "redis.db" };
 const REDIS_COMPRESSION: ComponentOption =
     ComponentOption { flag: "--redis-compress", variables: &["REDIS_COMPRESSION"], key: "redis.compression" };
 pub(super) const REPO_SERVER_ADDRESS: ComponentOption = ComponentOption {

@@ -196,3 +196,11 @@ async fn other_compression_is_found_on_both_sides() {
         "{found:?}"
     );
 }
+
+#[tokio::test]
+async fn other_database_of_redis_is_a_warning() {
+    let world = sound().await;
+    world.act(Change(Control, "ConfigMap", PARAMS, json!({"data": {"redis.db": "1"}}))).await;
+    let [finding] = world.findings(false).await.try_into().unwrap();
+    assert_eq!(finding.check.id(), "redis-database");
+}
