@@ -32,7 +32,7 @@ Exit codes:
                    125: did not run everywhere
   one agent        that of the command; 123: left processes behind;
                    124: timed out; 125: did not run, or the outcome is unknown
-  interrupted      130")]
+  after Ctrl-C     130")]
 pub(super) struct Options {
     /// Name of the command
     #[arg(value_name = "COMMAND", required_unless_present = "list")]

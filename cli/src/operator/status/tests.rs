@@ -241,7 +241,7 @@ fn disconnected_agents_are_sorted_first() {
     let states: Vec<_> = fleet.agents.iter().map(|row| (row.agent.as_str(), row.state.as_str())).collect();
     assert_eq!(states, [("edge-1", "connected"), ("edge-2", "away"), ("edge-3", "unknown")]);
     let cells = fleet.agents[0].cells();
-    assert_eq!(cells[..8], ["edge-1", "connected", "managed", "90s", "3", "250ms", "500ms", "7"]);
+    assert_eq!(cells[..10], ["edge-1", "connected", "managed", "90s", "-", "-", "3", "7", "250ms", "500ms"]);
     assert_eq!(fleet.held_deletions(), 7);
     assert_eq!(fleet.worst_first()[2].agent, "edge-1");
     assert!(fleet.headline().starts_with("1 of 3 agents connected, 3 changes queued, 4 resyncs"));

@@ -11,16 +11,18 @@ use crate::harness::fleet::{Fleet, merge};
 async fn malformed_status_is_refused_until_it_is_mended() {
     for is_autonomous in [false, true] {
         let (fleet, control, cluster) = fleet(is_autonomous, Duration::from_secs(60)).await;
-        merge(&cluster, APP, json!({"status": {"observedAt": "yesterday"}})).await;
+        merge(&cluster, APP, json!({"status": {"controllerNamespace": 1}})).await;
         fleet.until_quiet().await;
         let shown = Fleet::until_is(&control, APP, "the refusal", |it| {
             is_autonomous || it.data["status"]["conditions"].to_string().contains("could not read the status")
         })
         .await;
-        assert!(shown.data["status"]["observedAt"].is_null(), "{shown:?}");
+        assert!(shown.data["status"]["controllerNamespace"].is_null(), "{shown:?}");
 
-        let time = "2026-01-01T12:00:00Z";
-        merge(&cluster, APP, json!({"status": {"observedAt": time}})).await;
-        Fleet::until_is(&control, APP, "the status", |it| it.data["status"]["observedAt"] == time).await;
+        merge(&cluster, APP, json!({"status": {"controllerNamespace": "argocd"}})).await;
+        Fleet::until_is(&control, APP, "the status", |it| {
+            it.data["status"]["controllerNamespace"] == "argocd"
+        })
+        .await;
     }
 }
