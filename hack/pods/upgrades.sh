@@ -42,7 +42,8 @@ rollout() { hub get progressiverollout platform --output "jsonpath={.status.$1}"
 has_ended_as() { [ "$(rollout change)" != "$2" ] && says "^$1\$" rollout state; } # STATE EARLIER_CHANGE
 agents() { edge get pods --selector app.kubernetes.io/name=argocd-agent-agent --output name; }
 has_agents() { [ "$(agents | wc -l)" -eq "$1" ]; } # NUMBER
-is_healthy() { says 'Synced +Healthy' tiphys apps "$1"; } # APPLICATION
+# The cluster is asked, because the control plane shows OutOfSync for as long as its spec has the version that was rolled back.
+is_healthy() { says '^Synced Healthy$' edge get application "$1" --output 'jsonpath={.status.sync.status} {.status.health.status}'; } # APPLICATION
 
 # Waits until the agent has delivered a new label.
 deliver() { # VALUE
