@@ -1,6 +1,7 @@
 //! Fleets for tests, the simulation, and the modules of the program `bench`.
 
 pub mod argocd;
+pub mod beside;
 pub mod brokers;
 pub mod chaos;
 pub mod cluster;

@@ -4,7 +4,6 @@
 //! and any agents.
 
 pub mod application;
-pub mod beside;
 pub mod brokers;
 pub mod catalog;
 pub mod changes;

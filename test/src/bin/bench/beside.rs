@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use tiphys_test::load::beside::{Plan, run};
+use tiphys_test::beside::{Plan, run};
 use tiphys_test::program;
 
 /// Compares what people wait for, and what it costs, with an Argo CD that manages the same cluster directly.
