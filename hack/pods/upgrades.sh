@@ -42,6 +42,7 @@ rollout() { hub get progressiverollout platform --output "jsonpath={.status.$1}"
 has_ended_as() { [ "$(rollout change)" != "$2" ] && says "^$1\$" rollout state; } # STATE EARLIER_CHANGE
 agents() { edge get pods --selector app.kubernetes.io/name=argocd-agent-agent --output name; }
 has_agents() { [ "$(agents | wc -l)" -eq "$1" ]; } # NUMBER
+of_core() { edge get application argocd-core-edge-1 --output "jsonpath={$1}"; } # PATH
 # The cluster is asked, because the control plane shows OutOfSync for as long as its spec has the version that was rolled back.
 is_healthy() { says '^Synced Healthy$' edge get application "$1" --output 'jsonpath={.status.sync.status} {.status.health.status}'; } # APPLICATION
 
@@ -115,6 +116,13 @@ eventually is_deployed first guestbook
 cp -r manifests/helm/tiphys-agent "$scratch/git"
 tag v1.0.0
 sed '/^kind: StatefulSet/,/^---/s|localhost/argocd:test|localhost/tools:test|' "$scratch/core-install.yaml" >"$scratch/git/manifests/core-install.yaml"
+# Without this later wave, it would be up to chance whether the sync ends before it stops its own controller.
+cat >>"$scratch/git/manifests/core-install.yaml" <<YAML
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: later, annotations: {argocd.argoproj.io/sync-wave: "1"}}
+YAML
 tag v3.4.99
 cp "$scratch/core-install.yaml" "$scratch/git/manifests"
 tag "$core_version"
@@ -155,8 +163,14 @@ eventually says localhost/tools edge get pod argocd-application-controller-0 --o
 hub create serviceaccount ops
 hub create clusterrolebinding ops --clusterrole cluster-admin --serviceaccount argocd:ops
 kubectl config set-credentials "$(hub config view --minify --output 'jsonpath={.users[0].name}')" --token "$(hub create token ops)"
+hub annotate application guestbook argocd.argoproj.io/refresh=normal --overwrite
+eventually says stalled tiphys status
+log_in
 follow upgrade-recovery 'Repair'
 edge rollout status statefulset argocd-application-controller --timeout 3m
+eventually says "^$(git -C "$scratch/git" rev-parse "$core_version")\$" of_core .status.sync.revision
+eventually says '^(Succeeded|Failed)$' of_core .status.operationState.phase
+[ -z "$(edge get configmap later --ignore-not-found)" ]
 eventually is_healthy argocd-core-edge-1
 publish revert
 eventually says "^$core_version\$" hub get application argocd-core-edge-1 --output 'jsonpath={.spec.source.targetRevision}'
