@@ -103,6 +103,7 @@ pub(crate) struct SyncState {
     pub(crate) cluster_names: Mutex<ClusterNames>,
     /// The deleted Applications with the destination `in-cluster` whose copies the agent still has, each with the name of
     /// its AppProject. The project's sync windows for `in-cluster` have to stay while such a copy exists.
+    /// This is not stored, so a restart of the principal ends those windows.
     gone_in_cluster: Mutex<BTreeMap<ResourceKey, String>>,
     /// The agent's unused permissions to remove entries from fleet maps, the ConfigMaps with the edge catalog's fleet-wide
     /// keys. After a restart of the principal, the agent asks for them again.
