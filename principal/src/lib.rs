@@ -40,6 +40,7 @@ pub use app::all_metrics::describe as metrics;
 pub use app::control_plane::{ControlPlane, ControlPlaneConfig};
 pub use app::server::{Bound, Config, Handle, bind};
 pub use app::standby::{stand_by, standby_operator_api};
+pub use endpoint::access::PAGE_HEADER;
 pub use endpoint::access::{Access, WithoutLogin};
 pub use error::Error;
 pub use fleet::cluster_info::ClusterViewConfig;

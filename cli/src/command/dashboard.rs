@@ -55,8 +55,8 @@ pub(super) async fn run(options: Options, targets: &Targets, stop: CancellationT
     output::say("serving the web page; Ctrl-C ends it");
 
     let api = Router::new()
-        .route("/api/{*rest}", get(forward))
-        .route("/api/rollouts/{name}/diff", post(forward))
+        .route("/api/{*rest}", get(forward_get))
+        .route("/api/rollouts/{name}/diff", post(forward_post))
         .with_state(Arc::new(upstream));
     let page = tiphys_principal::local_web_page(api);
     let browser = async {
@@ -108,18 +108,21 @@ impl Upstream {
     }
 }
 
-/// Answers a read of the page with the answer of a principal, which is asked with the user's kubeconfig. An error keeps its HTTP
-/// status, or becomes a 502 if it has none.
-async fn forward(
-    State(upstream): State<Arc<Upstream>>,
-    method: Method,
-    uri: Uri,
-    headers: HeaderMap,
-) -> Response {
+async fn forward_get(State(upstream): State<Arc<Upstream>>, uri: Uri) -> Response {
+    forward(&upstream, Method::GET, &uri).await
+}
+
+async fn forward_post(State(upstream): State<Arc<Upstream>>, uri: Uri, headers: HeaderMap) -> Response {
     // A foreign web site can make a browser send a POST, but not with this header.
-    if method == Method::POST && !headers.contains_key("x-tiphys-page") {
+    if !headers.contains_key(tiphys_principal::PAGE_HEADER) {
         return StatusCode::FORBIDDEN.into_response();
     }
+    forward(&upstream, Method::POST, &uri).await
+}
+
+/// Answers a read of the page with the answer of a principal, which is asked with the user's kubeconfig. An error keeps its HTTP
+/// status, or becomes a 502 if it has none.
+async fn forward(upstream: &Upstream, method: Method, uri: &Uri) -> Response {
     match upstream.read(method, uri.path_and_query().map_or("", |path| path.as_str())).await {
         Ok(answer) => Json(answer).into_response(),
         Err(error) => {

@@ -44,7 +44,7 @@ const MAX_CACHED: usize = 1024;
 /// Each login with wrong credentials is delayed by this time, to slow down guessing.
 const REFUSAL_DELAY: Duration = Duration::from_millis(200);
 /// The header that marks requests of the web page. The page has its own login form, so the browser's dialog must not open.
-const PAGE_HEADER: &str = "x-tiphys-page";
+pub const PAGE_HEADER: &str = "x-tiphys-page";
 
 /// A request extension that marks the requests which arrive at the port of the web page.
 #[derive(Clone, Copy)]
