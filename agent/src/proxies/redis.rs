@@ -199,21 +199,22 @@ async fn read_all(
     keys: KeyTranslator,
     metrics: Arc<Metrics>,
     mut waiting: mpsc::Receiver<GetRequest>,
-    redis: Arc<Subscriptions>,
+    subscriptions: Arc<Subscriptions>,
 ) {
     let requests = futures::stream::poll_fn(|context| waiting.poll_recv(context));
-    requests.for_each_concurrent(READERS, |request| read(&keys, &metrics, &redis, request)).await;
+    requests.for_each_concurrent(READERS, |request| read(&keys, &metrics, &subscriptions, request)).await;
 }
 
 /// Returns the value for a key of the control plane, or `None` if this cluster has none. An error is a text for the principal.
 async fn translated_value(
     keys: &KeyTranslator,
-    redis: &Subscriptions,
+    subscriptions: &Subscriptions,
     key: &str,
 ) -> Result<Option<Vec<u8>>, String> {
     // The Application may not have arrived here yet.
     let Some(local) = keys.key(key).map_err(|refused| refused.to_string())? else { return Ok(None) };
-    let Some(value) = redis.get_for_principal(&local).await.map_err(|error| format!("redis: {error}"))?
+    let Some(value) =
+        subscriptions.get_for_principal(&local).await.map_err(|error| format!("redis: {error}"))?
     else {
         return Ok(None);
     };
@@ -225,14 +226,14 @@ async fn translated_value(
 
 /// Reads one value from Redis, and sends it to the principal. If it cannot be read or is too large, the principal gets an error.
 /// A request that has waited beyond its deadline gets no answer.
-async fn read(keys: &KeyTranslator, metrics: &Metrics, redis: &Subscriptions, request: GetRequest) {
+async fn read(keys: &KeyTranslator, metrics: &Metrics, subscriptions: &Subscriptions, request: GetRequest) {
     let GetRequest { uuid, connection, key, until } = request;
     let count_error = || metrics.redis_proxy_errors.with_label_values(&["get"]).inc();
     if until <= Instant::now() {
         count_error();
         return;
     }
-    let answer = match translated_value(keys, redis, &key).await {
+    let answer = match translated_value(keys, subscriptions, &key).await {
         Ok(bytes) => RedisAnswer::Get { hit: bytes.is_some(), bytes, error: String::new() },
         Err(error) => {
             count_error();

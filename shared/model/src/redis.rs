@@ -77,6 +77,13 @@ pub enum RedisAnswer {
     Pong {},
 }
 
+/// What a message on a channel says of its resource tree.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tree {
+    Changed,
+    Unchanged,
+}
+
 mod bytes {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD as BASE64;

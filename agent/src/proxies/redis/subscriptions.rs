@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_model::cache_key::CacheKey;
-use tiphys_model::redis::RedisAnswer;
+use tiphys_model::redis::{RedisAnswer, Tree};
 use tiphys_model::timing::REDIS_SUBSCRIPTION_TTL;
 use tiphys_sync::redis::{Config, Error, Redis, Subscriber};
 use tiphys_sync::session::pump::Outgoing;
@@ -148,7 +148,7 @@ impl Subscriptions {
             for channel in wanted.difference(&subscribed) {
                 redis.subscribe(channel).await?;
                 // Changes may have been missed before the subscription.
-                self.notify_principal(channel, false);
+                self.notify_principal(channel, Tree::Changed);
             }
             since.get_or_insert_with(Instant::now);
             if std::mem::take(is_unavailable) {
@@ -164,7 +164,7 @@ impl Subscriptions {
                 _ = expiry.tick() => self.expire(),
                 channel = redis.next() => {
                     let channel = channel?;
-                    self.notify_principal(&channel, self.is_unchanged(&channel).await);
+                    self.notify_principal(&channel, self.compare_tree(&channel).await);
                 }
             }
         }
@@ -184,22 +184,23 @@ impl Subscriptions {
         self.metrics.redis_proxy_subscriptions.set(number);
     }
 
-    /// Returns true if the principal is known to have the present tree of a channel.
-    async fn is_unchanged(&self, channel: &str) -> bool {
+    /// Compares the present tree of a channel with the one that the principal has. In doubt, it has changed.
+    async fn compare_tree(&self, channel: &str) -> Tree {
         let keys = self.sent.lock().keys(channel);
         let mut present = BTreeSet::new();
         for key in keys {
             let Ok(Ok(value)) = timeout(COMPARISON_TIMEOUT, self.values.get(&key)).await else {
-                return false;
+                return Tree::Changed;
             };
             present.insert(TreeVersion::new(&key, value.as_deref()));
         }
-        self.sent.lock().are_current(channel, &present)
+        if self.sent.lock().are_current(channel, &present) { Tree::Unchanged } else { Tree::Changed }
     }
 
     /// Notifies the principal of a message on a local channel, once for each subscription, unless the channel's Application is not
     /// shared with the control plane. Notifications that wait in the outbox are merged.
-    fn notify_principal(&self, channel: &str, is_unchanged: bool) {
+    fn notify_principal(&self, channel: &str, tree: Tree) {
+        let is_unchanged = tree == Tree::Unchanged;
         if !is_unchanged {
             self.sent.lock().start_over(channel);
         }

@@ -8,12 +8,12 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use tiphys_core::body::{self, Body};
 use tiphys_core::process::tasks;
-use tiphys_model::redis::{RedisAnswer, RedisCommand};
+use tiphys_model::redis::{RedisAnswer, RedisCommand, Tree};
 use tiphys_net::http::refusal::Refusal;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::remote::{self, Failure, Published, Subscription, Tree};
+use super::remote::{self, Failure, Published, Subscription};
 use crate::fleet::sessions::Agent;
 use crate::fleet::sessions::pending_requests::NoAnswer;
 use crate::fleet::sessions::remote_sessions::RemoteSession;

@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tiphys_core::process::tasks;
 use tiphys_model::event::random_uuid;
-use tiphys_model::redis::{RedisAnswer, RedisCommand, RedisRequest, RedisResponse};
+use tiphys_model::redis::{RedisAnswer, RedisCommand, RedisRequest, RedisResponse, Tree};
 use tiphys_model::timing::REDIS_SUBSCRIPTION_RENEWAL;
 use tiphys_model::{Event, EventKind, Payload, Target};
 use tiphys_sync::session::topic::{Outcome, Topic};
@@ -35,13 +35,6 @@ pub(crate) enum Failure {
     Refused(String),
     #[error("the agent sent an unexpected answer")]
     UnexpectedAnswer,
-}
-
-/// What a message on a channel says of its resource tree.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Tree {
-    Changed,
-    Unchanged,
 }
 
 /// The messages of a subscription that have not been passed on, merged into one.

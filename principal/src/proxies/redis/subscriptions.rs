@@ -14,12 +14,13 @@ use parking_lot::Mutex;
 use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_core::process::tasks;
 use tiphys_model::cache_key::CacheKey;
+use tiphys_model::redis::Tree;
 use tiphys_sync::redis::{self, Redis};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::remote::{Failure, Subscription, Tree};
+use super::remote::{Failure, Subscription};
 use super::route::agent_of;
 use crate::fleet::sessions::Agent;
 use crate::fleet::sessions::pending_requests::NoAnswer;
