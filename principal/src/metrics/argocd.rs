@@ -234,6 +234,10 @@ impl Scrape {
     /// Sets the gauges of the Applications on the `reported` clusters, and the counters of all syncs that this principal has seen.
     fn set_applications(&mut self, source: &ArgoCdSource, reported: &BTreeMap<AgentName, String>) {
         for (agent, object) in source.applications.all() {
+            let totals = source.syncs.of(&object);
+            if totals.is_none() && !reported.contains_key(&agent) {
+                continue;
+            }
             let application = Application::of(&object);
             let [namespace, name, project] =
                 [object.namespace(), object.name(), application.spec().project()];
@@ -242,7 +246,7 @@ impl Scrape {
                 None => &source.agents.clusters().names(&agent).server.unwrap_or_default(),
             };
             let mut counts = BTreeMap::new();
-            if let Some(totals) = source.syncs.of(&object) {
+            if let Some(totals) = totals {
                 self.sync_seconds.add(&[namespace, name, project, server], totals.seconds as f64);
                 counts = totals.counts;
             }
