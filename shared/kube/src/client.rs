@@ -206,6 +206,12 @@ pub(crate) fn has_status(error: &kube::Error, code: StatusCode) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == code)
 }
 
+/// Returns how long the API server has asked its client to wait, which is zero if it has not.
+pub fn retry_after(status: &Status) -> Duration {
+    let seconds = status.details.as_ref().map_or(0, |details| details.retry_after_seconds);
+    Duration::from_secs(seconds.into())
+}
+
 /// Returns true if the API server, or a proxy in front of it, answered 403 Forbidden.
 pub fn is_forbidden(error: &kube::Error) -> bool {
     has_status(error, StatusCode::FORBIDDEN)

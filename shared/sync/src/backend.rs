@@ -11,7 +11,7 @@ use kube::api::{DeleteParams, ObjectMeta, PostParams, Preconditions, Propagation
 use kube::core::{Request, Status, request};
 use kube::{Api, Client};
 use tiphys_core::process::options::without_credentials;
-use tiphys_kube::client::{api_message, is_conflict, is_not_found};
+use tiphys_kube::client::{api_message, is_conflict, is_not_found, retry_after};
 use tiphys_kube::kinds;
 use tiphys_kube::write_result::WriteResult;
 use tiphys_model::object::ObjectExt as _;
@@ -75,9 +75,7 @@ impl Error {
     /// Returns how long an [unavailable](Self::is_unavailable) API server has asked its client to wait, which is zero if it has
     /// not. Returns `None` for any other error.
     pub fn retry_after(&self) -> Option<Duration> {
-        let details = self.status().and_then(|status| status.details.as_ref());
-        let seconds: u64 = details.map_or(0, |details| details.retry_after_seconds.into());
-        self.is_unavailable().then_some(Duration::from_secs(seconds))
+        self.is_unavailable().then(|| self.status().map_or(Duration::ZERO, retry_after))
     }
 
     /// Returns true for the status 400, which a strict write gets if the CRD lacks one of its fields.

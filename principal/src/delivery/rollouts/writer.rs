@@ -7,7 +7,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use http::StatusCode;
 use kube::api::{ObjectMeta, PostParams};
 use tiphys_core::process::clock;
-use tiphys_kube::client::{api_message, is_conflict};
+use tiphys_kube::client::{api_message, is_conflict, retry_after};
 use tiphys_kube::compare_and_swap;
 use tiphys_model::{AgentName, Object};
 use tiphys_rules::rollouts::plan::{Edit, Plan};
@@ -335,8 +335,7 @@ fn feedback(outcome: &kube::Result<ObjectMeta>) -> Option<WriteFeedback> {
     match outcome {
         Ok(_) => Some(WriteFeedback::Stored),
         Err(kube::Error::Api(status)) if status.code == StatusCode::TOO_MANY_REQUESTS => {
-            let seconds = status.details.as_ref().map_or(0, |details| details.retry_after_seconds);
-            Some(WriteFeedback::Unavailable { retry_after: Duration::from_secs(seconds.into()) })
+            Some(WriteFeedback::Unavailable { retry_after: retry_after(status) })
         }
         Err(_) => None,
     }
