@@ -239,7 +239,8 @@ fn cluster_info(
         .cluster_view
         .clone()
         .map(|view| ClusterViewWriter::new(view, agents.clone(), clusters.clone()));
-    let reports = ClusterReports { agents: agents.clone(), writer };
+    let reports =
+        ClusterReports { agents: agents.clone(), writer, compares_manifests: config.repo_server.is_some() };
     let api = Api::namespaced(config.client.clone(), &config.namespace);
     let secrets = ClusterSecrets::new(api, registry.clone(), reports.view());
     (secrets, reports)

@@ -138,6 +138,8 @@ pub(crate) struct ClusterReports {
     pub(crate) agents: Arc<Agents>,
     /// The writer of Argo CD's cluster view, or `None` if the principal has no Redis.
     pub(crate) writer: Option<ClusterViewWriter>,
+    /// True if the principal has a repo-server, with which rollouts compare manifests.
+    pub(crate) compares_manifests: bool,
 }
 
 impl ClusterReports {
@@ -150,7 +152,7 @@ impl ClusterReports {
 impl Component for ClusterReports {
     /// Rollouts must not compare the manifests of an offline cluster without its API versions. Agents do not need Redis, though.
     async fn ready(&self, _waiting_for: WaitingFor<'_>) {
-        let Some(writer) = &self.writer else { return };
+        let Some(writer) = self.writer.as_ref().filter(|_| self.compares_manifests) else { return };
         let loaded = tokio::time::timeout(LOAD_TIMEOUT, writer.load_api_versions()).await;
         if let Err(error) = loaded.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             tracing::info!(%error, "the API versions of offline clusters are read later");
