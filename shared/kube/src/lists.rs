@@ -138,8 +138,9 @@ where
     let request = Request::new(api.resource_url()).list(params).map_err(kube::Error::BuildRequest)?;
     let client = api.clone().into_client();
     let mut bytes = Vec::new();
-    let mut body = Box::pin(client.request_stream(request).await?.take(max_bytes.saturating_add(1)));
-    let length = body.read_to_end(&mut bytes).await.map_err(kube::Error::ReadEvents)? as u64;
+    let body = client.request_stream(request).await?.take(max_bytes.saturating_add(1));
+    // `read_to_end` would fill the whole rest of its buffer with zeros again after each wait for the network.
+    let length = futures::io::copy_buf(body, &mut bytes).await.map_err(kube::Error::ReadEvents)?;
     if length > max_bytes {
         return Ok(None);
     }
