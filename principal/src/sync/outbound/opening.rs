@@ -42,20 +42,19 @@ impl Outbound {
     /// checked that its Applications name but that exclude its cluster. An agent that cannot resync by hash trees also gets
     /// all its resources.
     fn open_first_session(&self, agent: &Agent, peer: &Features) {
-        let originals = self.inventory.originals_for(&agent.name);
-        let applications = originals.iter().filter(|(kind, _)| *kind == Kind::Application);
-        let used_projects: BTreeSet<&str> = applications.map(|(_, object)| project_of(object)).collect();
+        let applications = self.inventory.originals_of_kind(Kind::Application, &agent.name);
+        let used_projects: BTreeSet<&str> = applications.iter().map(|object| project_of(object)).collect();
         for project in used_projects {
             self.ask_about_excluding_project(agent, project);
         }
-        for (kind, object) in originals {
-            // argocd-agent only compares resources that it has, so it would never get missing ones.
-            if !peer.has(Feature::Resync) {
+        // argocd-agent only compares resources that it has, so it would never get missing ones.
+        if !peer.has(Feature::Resync) {
+            for (kind, object) in self.inventory.originals_for(&agent.name) {
                 self.send(agent, kind, &object, SendAs::Create);
             }
-            if kind == Kind::Application {
-                self.resend_requests(agent, &object);
-            }
+        }
+        for application in &applications {
+            self.resend_requests(agent, application);
         }
     }
 
@@ -84,7 +83,7 @@ impl Outbound {
             self.send_operation(agent, None, application);
         }
         // Agents that do not know which operation is meant would terminate whichever runs.
-        if Application::of(application).operation_phase() == Some(OperationPhase::Terminating)
+        if Application::of(application).overview().last_operation.phase == Some(OperationPhase::Terminating)
             && agent.has(Feature::OperationNames)
             && operations::terminated_name(application).is_some()
         {
