@@ -42,6 +42,8 @@ pub struct Report {
     pub change_s: f64,
     /// From the command to go back until the last agent has the earlier commit.
     pub go_back_s: f64,
+    /// All writes at the API server meanwhile. Each cluster that is told answers with a status.
+    pub go_back_writes: u64,
     /// For as many writes of records by a client that makes 32 at a time.
     pub direct_writes_s: f64,
     pub writes: f64,
@@ -60,6 +62,7 @@ impl fmt::Display for Report {
             between_waves,
             change_s,
             go_back_s,
+            go_back_writes,
             direct_writes_s,
             writes,
             writes_per_s,
@@ -72,8 +75,11 @@ impl fmt::Display for Report {
             "last vote → next wave told  p50 {:.0} ms, max {:.0} ms",
             between_waves.p50_ms, between_waves.max_ms
         )?;
-        writeln!(f, "go back → all agents told   {go_back_s:.1} s")?;
-        writeln!(f, "as many direct writes       {direct_writes_s:.1} s")?;
+        writeln!(
+            f,
+            "go back → all agents told   {go_back_s:.1} s, with {go_back_writes} writes of records and statuses"
+        )?;
+        writeln!(f, "direct writes of records    {direct_writes_s:.1} s")?;
         writeln!(f, "writes of records           {writes:.0}, at most {writes_per_s:.0} per second")?;
         write!(
             f,
@@ -197,18 +203,27 @@ async fn measure(
     // The last writes of the accepted change must not compete with the next measurements.
     sleep(10 * LOOK).await;
     let direct_writes = write_directly(client).await?;
+    let revision_before = revision(client).await?;
     let go_back = go_back(&mut observer, deployments, agents).await?;
+    let go_back_writes = revision(client).await? - revision_before;
     Ok(Report {
         agents,
         between_waves: between.summary().context("only one wave has agents")?,
         change_s,
         go_back_s: round(go_back.as_secs_f64()),
+        go_back_writes,
         direct_writes_s: round(direct_writes.as_secs_f64()),
         writes,
         writes_per_s,
         before_mb: round(before_kb as f64 / 1024.0),
         kb_per_application,
     })
+}
+
+/// Returns a number that each write at the API server raises by one.
+async fn revision(client: &kube::Client) -> anyhow::Result<u64> {
+    let list = rollouts(client, ARGOCD).list(&ListParams::default()).await?;
+    Ok(list.metadata.resource_version.context("a list has no version")?.parse()?)
 }
 
 /// Returns the time in which the API server takes one write of each record.
