@@ -59,6 +59,8 @@ impl<'a> Stage<'a> {
         let clusters = new_clusters(size).await?;
         let controllers = Arc::new(Controllers::new(size, &clusters));
         each(size.applications, |number| create_application(&hub, &controllers, size, number)).await?;
+        // A watch that has fallen behind would expire during the start, and its new list would count for that phase.
+        wait_until(|| originals.writes() >= size.applications as u64).await;
 
         // The agents start before any principal, which would otherwise mark their Applications as unknown.
         eprintln!("set-up: starting {} agents", size.agents);
