@@ -5,6 +5,7 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use kube::Client;
+use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
 
 use crate::argocd::{ArgoCd, settings};
@@ -12,7 +13,7 @@ use crate::chaos::proxy::{Climate, Proxy};
 use crate::git;
 use crate::installation::realm::ARGOCD;
 use crate::installation::{ControlPlane, ServedCluster, Servers};
-use crate::objects::create;
+use crate::objects::{create, workloads};
 use crate::process::Process;
 use crate::process_fleet::{Mapping, ProcessFleet};
 
@@ -56,6 +57,7 @@ impl Layout {
         let api_server = cluster.url().trim_start_matches("https://").trim_end_matches('/').parse()?;
         let link = Proxy::open(Some(api_server), Climate::Mild, fastrand::Rng::new()).await?;
         settings(&control.client(), true).await?;
+        exclude_leases(&control.client()).await?;
         create(&control.client(), cluster_secret(&cluster, link.address())?).await?;
 
         git::configure(logs)?;
@@ -74,6 +76,14 @@ impl Layout {
             on_cluster: Vec::new(),
         })
     }
+}
+
+/// Keeps Argo CD from watching Leases across the link. Its manifests exclude further kinds, but no others change on this cluster.
+async fn exclude_leases(client: &Client) -> anyhow::Result<()> {
+    let exclusions = json!([{"apiGroups": ["coordination.k8s.io"], "kinds": ["Lease"]}]);
+    let patch = Patch::Merge(json!({"data": {"resource.exclusions": exclusions.to_string()}}));
+    workloads(client, "ConfigMap", ARGOCD).patch("argocd-cm", &PatchParams::default(), &patch).await?;
+    Ok(())
 }
 
 /// Returns the Secret with which Argo CD reaches a cluster at `address`, as its administrator.
