@@ -14,7 +14,6 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use tiphys_kube::informer::Store;
-use tiphys_model::event::random_uuid;
 use tiphys_model::redis::{RedisAnswer, RedisCommand, RedisRequest, RedisResponse};
 use tiphys_model::timing::AGENT_RESPONSE_TIMEOUT;
 use tiphys_model::{Event, EventId, EventKind, Payload, Target};
@@ -185,12 +184,16 @@ fn failed_get(error: String) -> RedisAnswer {
 }
 
 /// Builds the event that answers the request `uuid`.
+///
+/// An argocd-agent principal matches a response to its request by the event's ID, but a message of a subscription by its connection.
+/// Several of those can be in flight, so each needs an ID of its own to be acknowledged.
 fn event(uuid: &str, connection: String, body: RedisAnswer) -> Event {
+    let is_message = matches!(body, RedisAnswer::PushFromSubscribe { .. });
     let response = RedisResponse { uuid: uuid.to_owned(), connection, body };
     let mut event = Event::request(Target::Redis, EventKind::RedisResponse, Payload::RedisResponse(response));
-    // An argocd-agent principal matches responses to requests by the event's ID.
-    event.id = EventId(uuid.to_owned());
-    event.resource_id = random_uuid();
+    if !is_message {
+        event.id = EventId(uuid.to_owned());
+    }
     event
 }
 
@@ -250,5 +253,19 @@ async fn read(keys: &KeyTranslator, metrics: &Metrics, subscriptions: &Subscript
             let answer = failed_get(format!("the value is {unsent}"));
             drop(keys.principal.outbox().send_now(event(&uuid, connection, answer), until));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_responses_have_the_id_of_their_request() {
+        let id = |body| event("request", "connection".to_owned(), body).id;
+        let message =
+            |is_unchanged| RedisAnswer::PushFromSubscribe { channel: "shop".to_owned(), is_unchanged };
+        assert_eq!(id(RedisAnswer::Pong {}).0, "request");
+        assert_ne!(id(message(false)), id(message(true)));
     }
 }
