@@ -45,7 +45,7 @@ pub(super) struct Subscriptions {
     messages: AtomicU64,
 }
 
-/// Identifies the latest message on a channel. While the number stays the same, the cluster has published nothing new.
+/// Identifies the latest message of a change on a channel. Messages of an unchanged tree keep the number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct MessageNumber(u64);
 
