@@ -152,7 +152,10 @@ impl ClusterReports {
 impl Component for ClusterReports {
     /// Rollouts must not compare the manifests of an offline cluster without its API versions. Agents do not need Redis, though.
     async fn ready(&self, _waiting_for: WaitingFor<'_>) {
-        let Some(writer) = self.writer.as_ref().filter(|_| self.compares_manifests) else { return };
+        if !self.compares_manifests {
+            return;
+        }
+        let Some(writer) = &self.writer else { return };
         let loaded = tokio::time::timeout(LOAD_TIMEOUT, writer.load_api_versions()).await;
         if let Err(error) = loaded.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             tracing::info!(%error, "the API versions of offline clusters are read later");
