@@ -128,6 +128,7 @@ fn check_benchmark(benchmark: &str, arguments: &[String]) -> Result<(), Mistake>
     let code = std::fs::read_to_string(path)
         .map_err(|source| Mistake::UnknownBenchmark { benchmark: benchmark.to_owned(), source })?;
     for flag in arguments.iter().filter_map(|argument| argument.strip_prefix("--")) {
+        let flag = flag.split_once('=').map_or(flag, |(name, _)| name);
         let field = format!("\n    {}: ", flag.replace('-', "_"));
         if !code.contains(&field) {
             return Err(Mistake::UnknownFlag { benchmark: benchmark.to_owned(), flag: flag.to_owned() });
