@@ -64,7 +64,7 @@ pub async fn check(
 
 /// Checks that Argo CD would start a manual sync. Sync windows are not checked if RBAC forbids reading the AppProject.
 async fn check_manual_sync(client: &Client, namespace: &str, application: &Object) -> Result<(), Error> {
-    if open_operation(application).is_some_and(Operation::is_automated) {
+    if waiting::open_operation(application).is_some_and(Operation::is_automated) {
         return Err(Error::Halted(key_of(application)));
     }
     let name = project_of(application);
@@ -119,13 +119,6 @@ async fn pinning_entry(
     Ok(entries.find(|entry| entry.gone.is_none() && entry.is_held()))
 }
 
-/// Returns an Application's operation, unless that is a progressive sync which the principal withholds. An edit during the pause
-/// can cause such a one, and it must not be in the way of the hotfix.
-fn open_operation(application: &Object) -> Option<Operation<'_>> {
-    let is_withheld = waiting::is_provoked(application) && waiting::unstarted(application).is_some();
-    if is_withheld { None } else { Application::of(application).operation() }
-}
-
 /// Reads the Application `NAMESPACE/NAME`. Returns `None` if it does not exist.
 async fn find(client: &Client, application: &str) -> Result<Option<Object>, kube::Error> {
     let (namespace, name) = application.split_once('/').unwrap_or_default();
@@ -145,7 +138,7 @@ pub async fn sync(client: &Client, pass: &Record) -> Result<bool, kube::Error> {
     // This updates the Application, because the principal has no permission to patch it.
     compare_and_swap::update(&applications, name, |application: Option<Object>| {
         is_requested = false;
-        let mut application = application.filter(|found| open_operation(found).is_none())?;
+        let mut application = application.filter(|found| waiting::open_operation(found).is_none())?;
         application.data[field::OPERATION] = operation(&application, pass);
         is_requested = true;
         Some(application)

@@ -9,12 +9,13 @@ use jiff::{SignedDuration, Timestamp};
 use tiphys_model::Object;
 use tiphys_model::argocd::overlay::{LocalSync, split};
 use tiphys_model::argocd::{
-    self, Application, HealthStatus, OperationPhase, OperationState, ResourceStatus, SyncStatus, annotation,
+    self, HealthStatus, OperationPhase, OperationState, ResourceStatus, SyncStatus, annotation,
 };
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::text::{is_treacherous, with_cause};
 
 use crate::pinning::{Digest, Revisions, SourcesFingerprint, Spec};
+use crate::sync::operations::waiting;
 
 /// How long the health of an Application that stays out of sync after a successful sync must be the same before it counts. Argo
 /// CD's times have whole seconds, so its health may be from before the end of the sync.
@@ -35,7 +36,7 @@ pub struct Status {
     revisions: Vec<String>,
     health: Option<HealthStatus>,
     last_operation: LastOperation,
-    /// True if an operation is requested or running.
+    /// True if an operation is running, or is requested and not withheld.
     has_open_operation: bool,
     /// When Argo CD has last compared the Application with the newest revisions.
     reconciled: Option<Timestamp>,
@@ -72,7 +73,7 @@ enum LastOperation {
     #[default]
     None,
     Reported(Operation),
-    /// The control plane shows a sync that has failed there in the place of the cluster's last one, which may have failed, too.
+    /// The control plane shows a sync that has failed or waits there in the place of the cluster's last one, which may have failed.
     Covered,
 }
 
@@ -204,7 +205,8 @@ impl Status {
         let last_operation = match (status.operation_state(), &overlay.sync) {
             (Some(state), _) => LastOperation::Reported(Operation::of(state)),
             (None, Some(LocalSync::Failed(failed))) if !failed.is_only_result => LastOperation::Covered,
-            (None, Some(_) | None) => LastOperation::None,
+            (None, Some(LocalSync::Queued(_))) => LastOperation::Covered,
+            (None, Some(LocalSync::Failed(_)) | None) => LastOperation::None,
         };
         Self {
             compared: ComparedSpec::of(&status),
@@ -213,7 +215,7 @@ impl Status {
             health: status.health().status().map(|health| HealthStatus::from(line(health.as_str()))),
             last_operation,
             hold: overlay.hold.as_ref().map(|hold| line(hold.reason())),
-            has_open_operation: Application::of(application).has_operation(),
+            has_open_operation: waiting::open_operation(application).is_some(),
             reconciled: status.reconciled_at(),
             is_refreshing: application.annotation(annotation::REFRESH).is_some()
                 || overlay.owed_refresh.is_some(),
@@ -289,7 +291,7 @@ impl Status {
         }
 
         if matches!(self.last_operation, LastOperation::Covered) {
-            return pending("a refused sync hides the result of its last one for a moment");
+            return pending("a refused or queued sync hides the result of its last one");
         }
 
         let is_synced = self.is_synced(spec);
@@ -367,7 +369,7 @@ impl Status {
 
     /// Returns true if Argo CD has compared the cluster with this spec, and no sync is running or will start by itself: the
     /// spec is deployed, has been tried, cannot be compared, or has no automated sync.
-    pub(crate) fn is_done_with(&self, spec: &Spec) -> bool {
+    pub fn is_done_with(&self, spec: &Spec) -> bool {
         let is_due = spec.is_automated() && self.sync != Comparison::Unknown && !self.is_synced(spec);
         self.is_about(spec) && !self.has_open_operation && (!is_due || self.operation_for(spec).is_some())
     }

@@ -7,6 +7,8 @@ use tiphys_model::argocd::overlay::{FailureKind, Hold, LocalSync, OutageKind, Ov
 use tiphys_model::argocd::{Application, annotation, label};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_rules::pause::{Command, Record};
+use tiphys_rules::pinning::Spec;
+use tiphys_rules::readiness::{Readiness, Status};
 use tiphys_rules::rollouts::waits::RolloutWait;
 use tiphys_rules::sync::operations::{self, waiting};
 use tiphys_rules::sync::ownership::Decision;
@@ -215,6 +217,21 @@ fn held_edit_starts_no_progressive_sync() {
         assert_eq!(step.report(&status(compared, "a1", "new"), &connected(), 3).request, expected);
         assert_eq!(step.has_request(), expected == SyncRequest::Release);
     }
+}
+
+#[test]
+fn withheld_sync_keeps_no_scout_from_looking_and_proves_nothing() {
+    let pinned = Spec::of_application(&Stored::step(&synced()).0);
+    let mut step = Stored::step(&synced()).edited();
+    step.visit(&paused(), 0);
+    step.0.set_field("operation", Some(by_set()));
+    step.visit(&paused(), 1);
+    assert_eq!(Status::of(&step.0).assess(&pinned, None).readiness, Readiness::Pending);
+    assert!(Status::of(&step.0).is_done_with(&pinned));
+
+    let mut without_hold = Stored::step(&synced());
+    without_hold.0.set_field("operation", Some(by_set()));
+    assert!(!Status::of(&without_hold.0).is_done_with(&pinned));
 }
 
 #[test]

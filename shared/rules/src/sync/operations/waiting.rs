@@ -56,6 +56,14 @@ pub fn is_provoked(application: &Object) -> bool {
     overlay.replaces_sync_status(&reported)
 }
 
+/// Returns an Application's operation, unless that is a [provoked](is_provoked) request. Such a one waits for the end of a hold,
+/// so nothing that could end the hold may wait for it. It does count while it covers an operation that the cluster runs.
+pub fn open_operation(application: &Object) -> Option<Operation<'_>> {
+    let is_withheld =
+        is_provoked(application) && unstarted(application).is_some() && !is_running(application);
+    if is_withheld { None } else { Application::of(application).operation() }
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
