@@ -79,15 +79,16 @@ pub(crate) fn kept_spec(wanted: &Object, copy: &Object) -> Option<Spec> {
     if copy.source_uid() != wanted.source_uid() {
         return None;
     }
+    // Argo CD can start a sync from its last comparison with the branch just after a pin (`autoSync`, 3.4 to 3.6).
+    let late_sync = deployments::automated_sync_of_branch(copy);
     let running = if held_spec::is_ahead_of_rollout(copy) {
-        Spec::of_application(copy)
+        late_sync.unwrap_or_else(|| Spec::of_application(copy))
     } else if is_arriving(wanted, copy) {
         possibly_newer(copy, &Spec::of_application(wanted), pin.purpose)?
     } else if pin.purpose == Purpose::Rollback {
         return None;
     } else {
-        // Argo CD can start a sync from its last comparison with the branch just after the pin (`autoSync`, 3.4 to 3.6).
-        deployments::automated_sync_of_branch(copy)?
+        late_sync?
     };
     let pinned = Spec::of_application(wanted);
     let id = running.deployment_id();
@@ -222,6 +223,19 @@ mod tests {
             let kept = kept_spec(&wanted, &copy).map(|spec| spec.targets()[0].clone());
             assert_eq!(kept, expected.map(commit), "{case}");
         }
+    }
+
+    #[test]
+    fn kept_deployment_follows_a_late_sync() {
+        let mut wanted = application(&commit('1'), "new");
+        wanted.annotate(annotation::ROLLOUT_PIN, "stay");
+        let mut copy =
+            held_spec::hold_for_rollout(&wanted, application(&commit('2'), "").data["spec"].clone());
+        assert_eq!(kept_spec(&wanted, &copy).unwrap().targets(), [commit('2')]);
+
+        let sync = json!({"source": source("main"), "revision": commit('3')});
+        copy.set_field("operation", Some(json!({"sync": sync, "initiatedBy": {"automated": true}})));
+        assert_eq!(kept_spec(&wanted, &copy).unwrap().targets(), [commit('3')]);
     }
 
     #[test]

@@ -48,6 +48,26 @@ impl Step {
     }
 }
 
+/// The specs before and after a copy was pinned to the commit that it ran.
+#[derive(Debug)]
+struct PinInPlace {
+    followed: Spec,
+    pinned: Spec,
+}
+
+impl PinInPlace {
+    /// Returns the spec that pins the same sources to the commits of `running`.
+    fn moved_to(&self, running: &Spec) -> Spec {
+        let mut targets = self.followed.targets().to_vec();
+        for ((target, pin), commit) in targets.iter_mut().zip(self.pinned.targets()).zip(running.targets()) {
+            if target != pin {
+                target.clone_from(commit);
+            }
+        }
+        self.followed.with_targets(targets)
+    }
+}
+
 /// The memory about an Application that has dependencies.
 #[derive(Debug)]
 pub(super) struct Dependent {
@@ -66,9 +86,10 @@ pub(super) struct Dependent {
     before_look: Option<Spec>,
     /// The spec to which it returns if a user's sync is withdrawn before it has begun.
     before_sync: Option<Spec>,
+    last_pin_in_place: Option<PinInPlace>,
     /// True if its dependencies are to be refreshed.
     needs_refresh: bool,
-    /// True if its copy has to get other commit sources, or the spec from before a withdrawn sync.
+    /// True if its copy has to get other commit sources, or another spec because of a withdrawn or late sync.
     is_unwritten: bool,
     /// The revisions of its dependencies when they were last refreshed because those differed.
     disagreement: Vec<Revisions>,
@@ -96,6 +117,7 @@ impl Dependent {
             commit_sources: existing.map(held_spec::commit_sources).unwrap_or_default(),
             before_look: None,
             before_sync: None,
+            last_pin_in_place: None,
             needs_refresh: false,
             is_unwritten: false,
             disagreement: Vec::new(),
@@ -147,6 +169,7 @@ impl Dependent {
     pub(super) fn on_copy(&mut self, copy: &Object) {
         if copy.source_uid() == self.original.source_uid() {
             self.undo_withdrawn_sync(copy);
+            self.follow_late_sync(copy);
             self.apply_rollout_pin(copy);
         }
     }
@@ -167,18 +190,41 @@ impl Dependent {
         }
     }
 
+    /// Moves a pin in place to the commit of a sync that Argo CD has started from its last comparison with the branch (`autoSync`,
+    /// 3.4 to 3.6). The pin would otherwise take the workload back.
+    fn follow_late_sync(&mut self, copy: &Object) {
+        let Some(pin) = self.last_pin_in_place.as_mut().filter(|pin| pin.pinned == self.given) else {
+            return;
+        };
+        let Some(running) = deployments::automated_sync_of_branch(copy) else { return };
+        pin.pinned = pin.moved_to(&running);
+        if pin.pinned != self.given {
+            self.given = pin.pinned.clone();
+            self.stage = Stage::Changed;
+            self.is_unwritten = true;
+        }
+    }
+
+    fn give_pin_in_place(&mut self, pinned: Spec) {
+        let followed = std::mem::replace(&mut self.given, pinned.clone());
+        self.last_pin_in_place = Some(PinInPlace { followed, pinned });
+    }
+
     fn apply_rollout_pin(&mut self, copy: &Object) {
         let is_urgent = Pin::of(&self.original).is_some_and(|pin| !pin.purpose.waits_for_dependencies());
         if is_urgent && is_arriving(&self.original, copy) {
             self.given = self.wanted.clone();
             self.before_sync = None;
+            self.last_pin_in_place = None;
         } else if self.given.floats() && !self.wanted.floats() && rollout_of(&self.original).is_some() {
             // While a step waits, the copy must not follow a branch past the rollout.
             let found = Status::of(copy)
                 .exact_spec(&self.given)
                 .filter(|found| found.targets() == self.wanted.targets());
-            let pinned = found.or_else(|| deployments::last_begun(copy, &self.given));
-            self.given = pinned.unwrap_or_else(|| self.wanted.without_automated_sync());
+            match found.or_else(|| deployments::last_begun(copy, &self.given)) {
+                Some(pinned) => self.give_pin_in_place(pinned),
+                None => self.given = self.wanted.without_automated_sync(),
+            }
         }
     }
 
@@ -376,7 +422,7 @@ impl Dependent {
         if status.assess(&self.given, None).readiness != Readiness::Pending
             && let Some(revisions) = status.revisions_of(&self.given).and_then(|it| self.given.resolve(it))
         {
-            self.given = self.pin(&self.given, &revisions);
+            self.give_pin_in_place(self.pin(&self.given, &revisions));
         }
     }
 

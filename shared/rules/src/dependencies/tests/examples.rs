@@ -211,6 +211,26 @@ fn annotation_pins_and_unpins_a_running_application() {
 }
 
 #[test]
+fn first_pin_does_not_undo_a_sync_that_starts_just_after_it() {
+    let mut cluster = Cluster::running(&[("db", ""), ("web", "")]).with_broken_db();
+    let source = cluster.copy("web").data["spec"]["source"].clone();
+    cluster.release(&["db"]);
+    cluster.edit("web", |it| it.annotate(annotation::DEPENDS_ON, "db"));
+    cluster.plan();
+    cluster.flush();
+    assert_eq!(cluster.target("web"), commit(1));
+
+    // With `retry.refresh`, each attempt can find a newer commit.
+    for revision in [commit(1), commit(2)] {
+        let late =
+            json!({"sync": {"source": source, "revision": revision}, "initiatedBy": {"automated": true}});
+        cluster.copies.get_mut(&key("web")).unwrap().set_field("operation", Some(late));
+        cluster.run(ENOUGH);
+        assert_eq!(cluster.target("web"), revision);
+    }
+}
+
+#[test]
 fn dependent_in_another_repository_is_not_pinned() {
     let mut cluster = Cluster::running(&[("db", "")]).with_broken_db();
     let mut web = application("web", "db");
