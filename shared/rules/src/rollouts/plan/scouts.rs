@@ -45,6 +45,8 @@ pub(super) struct Memory {
     unavailable_since: BTreeMap<AgentName, Timestamp>,
     /// Since when the rollout has lacked a working scout.
     blind_since: Option<Timestamp>,
+    /// The keys of the scouts' Applications that were refreshed during a change, and could not look for commits yet.
+    refreshed: BTreeSet<String>,
 }
 
 /// The result of the scouts' last looks.
@@ -69,6 +71,7 @@ impl<'a> Planner<'a> {
     /// Decides which clusters are scouts while no change is open, and pins all others.
     pub(super) fn post_scouts(&mut self, memory: &mut Memory) {
         let scouts = self.choose_scouts(memory);
+        memory.refreshed.clear();
         let phase = self.phase();
         let change = self.state.change.as_ref();
         let is_newest_requested = self.is_newest_requested();
@@ -120,6 +123,7 @@ impl<'a> Planner<'a> {
         let scouts = self.choose_scouts(memory);
         self.notes.scouts = scouts.iter().copied().cloned().collect();
         let found = self.resolve().ok().map(|found| found.revisions);
+        let refreshed = std::mem::take(&mut memory.refreshed);
         for cluster in &mut self.clusters {
             let is_scout = scouts.contains(cluster.name) && cluster.is_available();
             for held in &mut cluster.held {
@@ -130,7 +134,11 @@ impl<'a> Planner<'a> {
                         held.stored.since >= change.since && found.is_none() && age < MAX_LOOK_TIME
                     }
                     At::Pinned => {
-                        let is_due = age >= interval || (status.is_refreshing && age >= MIN_PIN_TIME);
+                        let is_refreshed = status.is_refreshing || refreshed.contains(held.key);
+                        if is_scout && is_refreshed {
+                            memory.refreshed.insert(held.key.to_owned());
+                        }
+                        let is_due = age >= interval || (is_refreshed && age >= MIN_PIN_TIME);
                         let has_arrived = status.is_about(held.entry.pinned())
                             || (cluster.reports_pins && held.application.agent_hold.wait.is_some());
                         is_due && has_arrived && held.application.original.floats()

@@ -524,6 +524,15 @@ fn workload_that_is_new_to_the_fleet_waits_for_its_wave() {
     }
 }
 
+fn refresh_scout(fleet: &mut Fleet) {
+    let mut original = fleet.original(0).unwrap();
+    original.annotate(annotation::REFRESH, "normal");
+    fleet.store(0, original.clone());
+    fleet.pass(usize::MAX);
+    original.metadata.annotations = None;
+    fleet.store(0, original);
+}
+
 #[test]
 fn refresh_of_the_pinned_scout_finds_a_newer_commit() {
     let mut fleet = Fleet::new(&[2, 1], &json!({"soak": "1h"}));
@@ -535,14 +544,19 @@ fn refresh_of_the_pinned_scout_finds_a_newer_commit() {
     assert_eq!(scouts, [true, false]);
     assert_eq!(report.newer, None);
 
-    let mut original = fleet.original(0).unwrap();
-    original.annotate(annotation::REFRESH, "normal");
-    fleet.store(0, original.clone());
-    fleet.pass(usize::MAX);
-    original.metadata.annotations = None;
-    fleet.store(0, original);
+    refresh_scout(&mut fleet);
     fleet.run(3);
     assert_eq!(fleet.status().newer.unwrap(), "0000000 → 0000002 waits for the end of change 1");
+
+    // This refresh comes too soon after the last look, and has ended before the next one may begin.
+    fleet.push(None);
+    refresh_scout(&mut fleet);
+    fleet.run(10);
+    assert_eq!(fleet.status().newer.unwrap(), "0000000 → 0000003 waits for the end of change 1");
+
+    fleet.push(None);
+    fleet.run(10);
+    assert_eq!(fleet.status().newer.unwrap(), "0000000 → 0000003 waits for the end of change 1");
 }
 
 #[test]
