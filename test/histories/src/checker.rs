@@ -86,6 +86,7 @@ pub enum Exception {
     LastKnownStatus,
     ChangedWithoutController,
     CommitNotSeen,
+    RefreshMissed,
 }
 
 #[derive(Clone, Debug)]

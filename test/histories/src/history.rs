@@ -59,6 +59,9 @@ pub enum Fact {
     ClaimDeleted,
     /// The Application on the cluster has got an operation.
     SyncArrived(SyncRequest),
+    /// The Application on the cluster has got a request for a refresh.
+    RefreshArrived,
+    RefreshDone,
     /// `tiphys apps` has shown the Application.
     Listed(Row),
 }

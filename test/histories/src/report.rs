@@ -52,7 +52,7 @@ impl Report<'_> {
         for Observation { at, target, fact } in &self.history.observations {
             let is_shown = match fact {
                 Fact::Runs(_) | Fact::ClaimDeleted => true,
-                Fact::ClaimCreated => is_full,
+                Fact::ClaimCreated | Fact::RefreshArrived | Fact::RefreshDone => is_full,
                 Fact::SyncArrived(request) => is_full || !request.is_automated,
                 Fact::Listed(row) => is_full && last_rows.insert(*target, row) != Some(row),
             };
@@ -102,6 +102,8 @@ fn describe_fact(fact: &Fact) -> String {
             let kind = if request.is_automated { "an automated" } else { "a manual" };
             format!("gets {kind} sync{}", describe_commit(request.commit))
         }
+        Fact::RefreshArrived => "is asked for a refresh".to_owned(),
+        Fact::RefreshDone => "has been refreshed".to_owned(),
         Fact::Listed(Row { sync, health, commit, message }) => {
             format!("is listed as {sync}{}, {health}, {message:?}", describe_commit(*commit))
         }

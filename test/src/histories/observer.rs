@@ -1,6 +1,6 @@
 //! Records what happens on the clusters, from watches of their API servers, and what `tiphys apps` says about it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +16,7 @@ use tiphys_histories::checker::lagging;
 use tiphys_histories::history::{Fact, Outcome, Row, SyncRequest};
 use tiphys_histories::step::{Cluster, Target, named};
 use tiphys_kube::client::is_not_found;
+use tiphys_model::argocd::annotation;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -37,7 +38,7 @@ pub(super) async fn observe(fleet: &Fleet, recorders: &Arc<Recorders>) -> anyhow
             Observer { cluster, client: fleet.client(cluster).clone(), recorders: Arc::clone(recorders) };
         watches.spawn(observer.clone().watch_deployments());
         watches.spawn(observer.clone().watch_claims());
-        watches.spawn(observer.watch_syncs());
+        watches.spawn(observer.watch_requests());
     }
     loop {
         sleep(LIST_INTERVAL).await;
@@ -177,11 +178,19 @@ impl Observer {
         Ok(())
     }
 
-    async fn watch_syncs(self) -> anyhow::Result<()> {
+    async fn watch_requests(self) -> anyhow::Result<()> {
         let mut known = BTreeMap::new();
+        let mut refreshing = BTreeSet::new();
         let mut updates = pin!(self.updates("Application"));
         while let Some(Update { object, .. }) = updates.try_next().await? {
             let (recorder, target) = find_application(&self.recorders, &object.name_any())?;
+            if object.annotations().contains_key(annotation::REFRESH) {
+                if refreshing.insert(object.uid()) {
+                    recorder.observe(target, Fact::RefreshArrived);
+                }
+            } else if refreshing.remove(&object.uid()) {
+                recorder.observe(target, Fact::RefreshDone);
+            }
             let operation = &object.data["operation"];
             let request = operation.is_object().then(|| SyncRequest {
                 commit: operation["sync"]["revision"]

@@ -91,7 +91,8 @@ impl<'a> Team<'a> {
             until_status("the first comparison", |status| status["sync"]["status"] == "OutOfSync").await?;
             merge_if_present(&self.applications(target), &name, json!({"operation": {"sync": {}}})).await?;
         }
-        until_status("the first deployment", |status| status["operationState"]["phase"] == "Succeeded").await
+        // A RollingSync repeats its request, which removes the result. If the controller misses that one, no other result follows.
+        until_status("the first deployment", |status| status["history"][0].is_object()).await
     }
 
     pub(super) async fn play(&mut self) -> anyhow::Result<()> {

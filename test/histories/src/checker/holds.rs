@@ -143,7 +143,9 @@ fn check_dependency(timeline: &Timeline<'_>, deployment: &Deployment, verdict: &
     let was_followed = |time| timeline.intent(time).db_revision.is_none();
     let settled = timeline.outages_and_pauses(target.cluster).settled_before(at);
     let has_same_branch = was_followed(created) || was_followed(settled.max(created));
-    let is_only_commit = from.is_some_and(|from| from.edit == to.edit);
+    // A person may have restored an image from before an edit that has passed already.
+    let just_before = at.saturating_sub(Duration::from_nanos(1));
+    let is_only_commit = timeline.ran(target, Duration::ZERO..=just_before, |it| it.version.edit == to.edit);
     if is_only_commit && !has_same_branch {
         return;
     }

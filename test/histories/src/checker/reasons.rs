@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::availability::{REACTION, WATCH_LAG, pauses};
 use super::timeline::Timeline;
 use super::{Breach, Exception, Verdict};
-use crate::history::{Row, Version, Workload, or_nothing};
+use crate::history::{Fact, Row, Version, Workload, or_nothing};
 use crate::script::Feature;
 use crate::step::{Cluster, Notice, Step, Target};
 
@@ -56,6 +56,9 @@ fn check_row(
     }
     if !is_paused && may_be_unseen(timeline, target, runs, since, at) {
         return verdict.excuse(Exception::CommitNotSeen);
+    }
+    if !is_paused && has_missed_refresh(timeline, target, since, at) {
+        return verdict.excuse(Exception::RefreshMissed);
     }
     let detail = format!(
         "ran {} instead of {wanted}{}, and was listed as {} with the message {:?}",
@@ -126,4 +129,12 @@ fn may_be_unseen(
         }
     }
     runs.edit == timeline.intent(since).version(target.app).edit
+}
+
+/// Returns true if a refresh has waited on the cluster for all of this time.
+fn has_missed_refresh(timeline: &Timeline<'_>, target: Target, since: Duration, until: Duration) -> bool {
+    let last = timeline
+        .facts(target)
+        .rfind(|(at, fact)| *at <= until && matches!(fact, Fact::RefreshArrived | Fact::RefreshDone));
+    matches!(last, Some((at, Fact::RefreshArrived)) if at <= since + REFRESH_TIME)
 }

@@ -24,7 +24,12 @@ pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
         match observation.fact {
             Fact::ClaimDeleted => check_deleted_claim(timeline, observation.target, observation.at, verdict),
             Fact::Runs(None) => check_deleted_workload(timeline, observation.target, observation.at, verdict),
-            Fact::Runs(Some(_)) | Fact::ClaimCreated | Fact::SyncArrived(_) | Fact::Listed(_) => {}
+            Fact::Runs(Some(_))
+            | Fact::ClaimCreated
+            | Fact::SyncArrived(_)
+            | Fact::RefreshArrived
+            | Fact::RefreshDone
+            | Fact::Listed(_) => {}
         }
     }
 }

@@ -59,6 +59,8 @@ fn fact(text: &str) -> Fact {
             Fact::Runs(Some(Workload { version, is_healthy: verb == "runs" }))
         }
         ["gone"] => Fact::Runs(None),
+        ["refresh"] => Fact::RefreshArrived,
+        ["refreshed"] => Fact::RefreshDone,
         ["claim"] => Fact::ClaimCreated,
         ["unclaim"] => Fact::ClaimDeleted,
         [kind @ ("manual" | "automated"), commit] => {
@@ -286,6 +288,19 @@ fn commit_during_refresh_needs_no_reason() {
 }
 
 #[test]
+fn refresh_that_the_controller_has_missed_needs_no_reason() {
+    let case = Case {
+        promise: Promise::Reasons,
+        features: "automated",
+        common: "10 commit good by webhook; 90 edge-1/web listed OutOfSync 2",
+    };
+    case.needs("11 edge-1/web refresh; 200 edge-1/web refreshed", RefreshMissed);
+    case.breaks("11 edge-1/web refresh; 12 edge-1/web refreshed", NoReason);
+    case.breaks("89 edge-1/web refresh", NoReason);
+    case.breaks("11 edge-2/web refresh", NoReason);
+}
+
+#[test]
 fn dependent_needs_healthy_dependency_with_its_commit() {
     let case = Case {
         promise: Promise::Holds,
@@ -392,6 +407,10 @@ fn edit_of_dependent_needs_healthy_add_on() {
     case.breaks("50 edit; 60 edge-1/web runs 1.1", PassedDependency);
     case.keeps("50 edit; 55 edge-1/db runs 1; 60 edge-1/web runs 1.1");
     case.keeps("50 commit good by poll; 60 edge-1/web runs 2");
+    case.keeps(
+        "1 edit; 2 edge-1/web runs 1.1; 20 restore-image edge-1/web =1; 20 edge-1/web runs 1; \
+         50 commit good by poll; 60 edge-1/web runs 2.1",
+    );
 }
 
 #[test]
