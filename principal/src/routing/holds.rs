@@ -40,6 +40,9 @@ pub(crate) trait Holds: Debug + Send + Sync {
     /// Returns why an Application's rollout would keep a new commit from this agent, if it would.
     fn wait_of_next_commit(&self, agent: &AgentName, original: &Object) -> Option<RolloutWait>;
 
+    /// Returns the rollout that holds an Application, or would hold it if its deletion had not begun before.
+    fn holding(&self, agent: &AgentName, original: &Object) -> Option<String>;
+
     /// Returns true if an Application is new to this rollout, which has yet to let the agent's cluster deploy it.
     fn awaits_first_change(&self, agent: &AgentName, original: &Object, rollout: &str) -> bool;
 

@@ -25,7 +25,7 @@ pub trait Cluster {
     /// Returns the originals, including those that are being deleted.
     fn applications(&self) -> Vec<Arc<Object>>;
 
-    /// Returns the name of the rollout that pins an Application.
+    /// Returns the name of the rollout that pins an Application, or would pin it if it were not being deleted.
     fn rollout_of(&self, application: &Object) -> Option<String>;
 
     /// Returns true if the Application is new to this rollout, which has yet to let the cluster deploy it.

@@ -281,7 +281,7 @@ impl Spec {
     }
 
     /// Returns the whole `spec` field of an Application without automated sync.
-    pub(crate) fn manual(spec: &Value) -> Value {
+    pub fn manual(spec: &Value) -> Value {
         Self::of(spec).without_automated_sync().complete(spec)
     }
 

@@ -167,6 +167,10 @@ impl Holds for HoldState {
         waits::of_next_commit(original, entry, report)
     }
 
+    fn holding(&self, agent: &AgentName, original: &Object) -> Option<String> {
+        self.stored.read().records.holding(agent, original).map(str::to_owned)
+    }
+
     fn awaits_first_change(&self, agent: &AgentName, original: &Object, rollout: &str) -> bool {
         self.stored.read().records.awaits_first_change(agent, original, rollout)
     }

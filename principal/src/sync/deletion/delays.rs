@@ -98,7 +98,7 @@ impl Cluster for ClusterView<'_> {
     }
 
     fn rollout_of(&self, application: &Object) -> Option<String> {
-        self.inventory.holds().of(self.agent, Kind::Application, application).rollout().map(str::to_owned)
+        self.inventory.holds().holding(self.agent, application)
     }
 
     fn awaits_first_change(&self, application: &Object, rollout: &str) -> bool {
