@@ -9,6 +9,7 @@ use tiphys_kube::{compare_and_swap, kinds};
 use tiphys_model::argocd::{Application, HELD_BY_ROLLOUT, Operation, ProjectSpec, field, project_of};
 use tiphys_model::{Kind, Object};
 use tiphys_rules::pause::{Depth, Record, forbids_manual_syncs};
+use tiphys_rules::pinning::short;
 use tiphys_rules::rollouts::plan::key_of;
 use tiphys_rules::rollouts::record::{At, Entry};
 use tiphys_rules::rollouts::{RECORDS, user_syncs};
@@ -46,7 +47,7 @@ pub enum Error {
 /// agents, and not Argo CD, it is enough that the Application exists, and that a rollout leaves it something to deploy.
 /// `namespace` is the one with the control plane's AppProjects.
 ///
-/// Returns a notice for the user if the sync deploys a rollout's pin, and not the newest commit.
+/// Returns a notice for the user if the sync deploys a rollout's pin or the commit of a queued sync, and not the newest commit.
 pub async fn check(
     client: &Client,
     namespace: &str,
@@ -59,7 +60,21 @@ pub async fn check(
     if pauses.iter().any(|pause| pause.depth != Depth::Agents) {
         check_manual_sync(client, namespace, &application).await?;
     }
-    Ok(notice)
+    Ok(queued_notice(&application).or(notice))
+}
+
+/// Names the commits of a sync that waits for the end of the pause, because the fix may be newer. That sync is not replaced: it
+/// may be the rollback or the prune for which its user needs the exemption.
+fn queued_notice(application: &Object) -> Option<String> {
+    let queued = waiting::open_operation(application).and(waiting::unstarted(application))?;
+    let revisions: Vec<String> = queued.sync().revisions().iter().map(short).collect();
+    if revisions.is_empty() {
+        return None;
+    }
+    let revisions = revisions.join(", ");
+    Some(format!(
+        "the queued sync asks for {revisions}, so for a newer commit, run this command again when it has ended"
+    ))
 }
 
 /// Checks that Argo CD would start a manual sync. Sync windows are not checked if RBAC forbids reading the AppProject.
@@ -168,4 +183,19 @@ fn operation(application: &Object, pass: &Record) -> Value {
         operation["sync"]["syncOptions"] = policy.sync_options_json().clone();
     }
     operation
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notice_names_the_commit_of_a_queued_sync() {
+        let notice = |sync: Value| {
+            let application = json!({"metadata": {}, "operation": {"sync": sync}});
+            queued_notice(&serde_json::from_value(application).unwrap())
+        };
+        assert!(notice(json!({"revision": "a1".repeat(20)})).unwrap().contains("asks for a1a1a1a,"));
+        assert_eq!(notice(json!({})), None);
+    }
 }

@@ -37,7 +37,7 @@ impl Team<'_> {
             Operation::Rollback => self.roll_back(target, &name).await?,
             Operation::Pass => {
                 let exit = self.fleet.tiphys(&format!("fleet pass {name}")).await?;
-                // Under a rollout, the command names the commit that it deploys.
+                // Under a rollout, or with a queued sync, the command names the commit that it deploys.
                 let pin = exit.stderr.split([' ', ',']).find_map(|word| self.recorder.commit_of(word));
                 Taken { outcome: exit.outcome, commit: pin.or(commit) }
             }
