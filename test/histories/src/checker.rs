@@ -81,6 +81,7 @@ pub enum Exception {
     RenameNotRolledBack,
     StaleAutomatedSync,
     PassDeploysPin,
+    PassRunsQueuedSync,
     RollingSyncMissesPin,
     RollingSyncReplacesRequest,
     LastKnownStatus,

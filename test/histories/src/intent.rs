@@ -92,6 +92,10 @@ impl Intent {
         }
     }
 
+    pub fn has_db_left_branch(&self) -> bool {
+        self.db_revision.is_some() && !self.features.has(Feature::FixedDb)
+    }
+
     /// Returns the version that a workload should reach, or `None` if it should not exist.
     pub(crate) fn wanted(&self, target: Target) -> Option<Version> {
         self.targets().contains(&target).then(|| self.version(target.app))
@@ -111,7 +115,7 @@ impl Intent {
                 );
             }
             Step::UnpinDb => {
-                ensure!(self.db_revision.is_some() && !has(Feature::FixedDb), "it needs `pin-db`");
+                ensure!(self.has_db_left_branch(), "it needs `pin-db`");
             }
             Step::AddCluster(cluster) => {
                 let is_known = self.clusters.contains(&cluster) || self.deleted_clusters.contains(&cluster);

@@ -94,6 +94,10 @@ fn messages_at_rest<'a>(timeline: &Timeline<'a>) -> BTreeSet<&'a str> {
     let is_at_rest = |at: Duration| {
         let intent = timeline.intent(at);
         let since = at.saturating_sub(REACTION);
+        // The dependent then says why its next commit will wait.
+        if intent.has_db_left_branch() && timeline.has(Feature::Dependency) {
+            return false;
+        }
         intent.targets().into_iter().all(|target| {
             let wanted = Workload { version: intent.version(target.app), is_healthy: true };
             timeline.outages_and_pauses(target.cluster).settled_before(at) == since

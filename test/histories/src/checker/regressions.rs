@@ -204,7 +204,8 @@ fn check_deleted_workload(timeline: &Timeline<'_>, target: Target, at: Duration,
     }
     let db = Target { app: App::Db, ..target };
     let is_db_in_trouble = timeline.ran(db, at..=deadline, |workload| !workload.is_healthy)
-        || [at, deadline].into_iter().any(|time| timeline.intent(time).overridden.contains(&db));
+        || [at, deadline].into_iter().any(|time| timeline.intent(time).overridden.contains(&db))
+        || timeline.intent(deadline).has_db_left_branch();
     if timeline.has(Feature::Dependency) && is_db_in_trouble {
         return verdict.excuse(Exception::RenamedDependentWaits);
     }

@@ -223,6 +223,7 @@ fn workload_goes_only_if_deleted_or_replaced() {
     case.breaks("45 commit rename by poll", WorkloadLost);
     case.keeps("45 commit rename by poll; 48 edge-2/db runs 2; 55 edge-2/site runs 2");
     case.needs("45 commit rename by poll; 40 edge-2/db fails 1", RenamedDependentWaits);
+    case.needs("45 commit rename by poll; 47 pin-db =1", RenamedDependentWaits);
 }
 
 #[test]
@@ -347,6 +348,7 @@ fn exemption_must_deploy_the_pin_that_it_names() {
         common: "0 rollout create; 5 commit good by poll; 8 pause; 10 commit good by poll; 50 pass edge-1/web =2",
     };
     case.needs("52 edge-1/web runs 2", PassDeploysPin);
+    case.needs("45 sync edge-1/web =2!", PassRunsQueuedSync);
     case.breaks("", CommandWithoutEffect);
 }
 

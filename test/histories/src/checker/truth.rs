@@ -6,7 +6,7 @@ use super::availability::{REACTION, WATCH_LAG};
 use super::holds::missing_for_acceptance;
 use super::timeline::Timeline;
 use super::{Breach, Exception, Verdict};
-use crate::history::{Action, Row, Version, Workload, or_nothing};
+use crate::history::{Action, Outcome, Row, Version, Workload, or_nothing};
 use crate::script::Feature;
 use crate::step::{App, Cluster, ClusterFault, FleetStep, Operation, RolloutCommand, Step, Target};
 
@@ -180,6 +180,13 @@ fn check_pass(timeline: &Timeline<'_>, action: &Action, target: Target, verdict:
     let Some(commit) = action.commit else { return };
     let deadline = timeline.outages(target.cluster).deadline(action.ended);
     let is_older = commit < timeline.intent(action.began).version(target.app).commit;
+    let mut syncs = [Operation::Sync, Operation::Rollback]
+        .into_iter()
+        .flat_map(|operation| timeline.attempts(Step::On(operation, target), ..action.began));
+    if is_older && syncs.any(|sync| sync.outcome != Outcome::Done && sync.commit == Some(commit)) {
+        // The command has named that commit. The cluster refuses it if automated sync would deploy another one.
+        return verdict.excuse(Exception::PassRunsQueuedSync);
+    }
     if is_older && timeline.may_be_pinned(target, action.began) {
         verdict.excuse(Exception::PassDeploysPin);
     }
@@ -202,7 +209,11 @@ fn check_rollout_rollback(timeline: &Timeline<'_>, action: &Action, verdict: &mu
         let Some(before) = timeline.version(target, action.began) else { continue };
         let commit = timeline.kept_commit(action, target.cluster);
         let intent = timeline.intent(action.began);
-        if target.app == App::Site && intent.commit(commit).is_some_and(|kept| kept.frontend == App::Web) {
+        // The first pin can be from any moment since the rollout's creation.
+        let created = timeline.attempts(Step::Rollout(RolloutCommand::Create), ..).next();
+        let first_pin = created.map_or(commit, |created| timeline.intent(created.began).head.number);
+        let oldest = action.commit.map_or(first_pin, |commit| commit.max(first_pin));
+        if target.app == App::Site && intent.commit(oldest).is_some_and(|kept| kept.frontend == App::Web) {
             verdict.excuse(Exception::RenameNotRolledBack);
             continue;
         }
