@@ -66,7 +66,8 @@ pub async fn check(
 /// Names the commits of a sync that waits for the end of the pause, because the fix may be newer. That sync is not replaced: it
 /// may be the rollback or the prune for which its user needs the exemption.
 fn queued_notice(application: &Object) -> Option<String> {
-    let queued = waiting::open_operation(application).and(waiting::unstarted(application))?;
+    waiting::unstarted(application)?;
+    let queued = waiting::open_operation(application)?;
     let revisions: Vec<String> = queued.sync().revisions().iter().map(short).collect();
     if revisions.is_empty() {
         return None;
