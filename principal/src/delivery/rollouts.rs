@@ -238,7 +238,7 @@ impl Rollouts {
     pub(crate) fn explain(&self, agent: &AgentName, key: &ResourceKey) -> Option<String> {
         let original = self.applications.store.get(key)?;
         let entry = match self.holds.of(agent, key.kind, &original) {
-            Hold::Free => return None,
+            Hold::Free | Hold::Leaving(_) => return None,
             Hold::Awaited => {
                 return Some("it is not sent before its rollout has written its entry".to_owned());
             }

@@ -7,10 +7,11 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 
 use futures::future::BoxFuture;
-use tiphys_model::argocd::annotation;
 use tiphys_model::argocd::overlay::Failure;
+use tiphys_model::argocd::{Application, annotation};
+use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Kind, Object, ResourceKey};
-use tiphys_rules::pinning::{self, Revisions};
+use tiphys_rules::pinning::{self, Revisions, Spec};
 use tiphys_rules::rollouts::record::{At, Entry};
 use tiphys_rules::rollouts::waits::RolloutWait;
 use tiphys_rules::sync::rollout_mark::RolloutMark;
@@ -39,9 +40,6 @@ pub(crate) trait Holds: Debug + Send + Sync {
 
     /// Returns why an Application's rollout would keep a new commit from this agent, if it would.
     fn wait_of_next_commit(&self, agent: &AgentName, original: &Object) -> Option<RolloutWait>;
-
-    /// Returns the rollout that holds an Application, or would hold it if its deletion had not begun before.
-    fn holding(&self, agent: &AgentName, original: &Object) -> Option<String>;
 
     /// Returns true if an Application is new to this rollout, which has yet to let the agent's cluster deploy it.
     fn awaits_first_change(&self, agent: &AgentName, original: &Object, rollout: &str) -> bool;
@@ -85,10 +83,13 @@ pub(crate) enum Hold {
     Awaited,
     /// This entry of a rollout decides about the spec.
     By(Box<Entry>),
+    /// This rollout selects the Application, whose deletion has begun before it got an entry. Its workload may still run.
+    Leaving(String),
 }
 
 impl Hold {
-    /// Gives an Application that is about to be sent the spec and the rollout version of its entry, if it has one.
+    /// Gives an Application that is about to be sent the spec and the rollout version of its entry, if it has one. Under a
+    /// rollout, one that is being deleted also loses automated sync.
     pub(crate) fn apply(&self, seen: &mut Object) {
         // An original that was created from a cluster's manifest may still have that cluster's rollout version.
         if RolloutMark::of(seen).is_some()
@@ -100,13 +101,19 @@ impl Hold {
         if let Self::By(entry) = self {
             entry.write_into(seen);
         }
+        // After a rename, Argo CD would take the shared resources back from the new Application, and then delete them
+        // (`autoSync`, 3.4 to 3.6).
+        if seen.is_deleting() && matches!(self, Self::By(_) | Self::Leaving(_)) {
+            let spec = Spec::manual(Application::of(seen).spec().json());
+            seen.set_field("spec", Some(spec));
+        }
     }
 
     /// Returns the name of the rollout that holds the Application, unless that has released it.
     pub(crate) fn rollout(&self) -> Option<&str> {
         match self {
             Self::By(entry) => entry.is_held().then_some(entry.rollout.as_str()),
-            Self::Free | Self::Awaited => None,
+            Self::Free | Self::Awaited | Self::Leaving(_) => None,
         }
     }
 
@@ -119,6 +126,33 @@ impl Hold {
             // The cluster's spec follows the branches, which may have a rejected commit.
             At::Preview => entry.pinned().write_into(operation),
             At::Scout | At::Released => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn deleted_application_loses_automated_sync_under_a_rollout() {
+        let time = "2026-01-01T00:00:00Z";
+        let spec = json!({"source": {"path": "shop"}, "syncPolicy": {"automated": {}}});
+        let deleted = json!({"metadata": {"deletionTimestamp": time}, "spec": spec});
+        let by = |at: &str| {
+            let entry = json!({"rollout": "shop", "version": 1, "since": time, "at": at, "accepted": Spec::of(&spec), "purpose": "step"});
+            Hold::By(serde_json::from_value(entry).unwrap())
+        };
+        let leaving = Hold::Leaving("shop".to_owned());
+        for (hold, is_automated) in
+            [(Hold::Free, true), (by("pinned"), false), (by("scout"), false), (leaving, false)]
+        {
+            let mut sent: Object = serde_json::from_value(deleted.clone()).unwrap();
+            hold.apply(&mut sent);
+            assert_eq!(Spec::of_application(&sent).is_automated(), is_automated, "{hold:?}");
+            assert_eq!(sent.annotation(annotation::ROLLOUT_PIN), None);
         }
     }
 }

@@ -6,12 +6,11 @@ use std::time::Duration;
 use serde_json::json;
 use tiphys_core::process::clock;
 use tiphys_model::argocd::overlay::{is_superseded_message, split};
-use tiphys_model::argocd::{Application, annotation, field};
+use tiphys_model::argocd::{annotation, field};
 use tiphys_model::event::{Payload, newest_change};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Event, EventId, EventKind, Kind, Mode, Object, ResourceKey};
 use tiphys_rules::deletion_order::Delay;
-use tiphys_rules::pinning::Spec;
 use tiphys_rules::sync::key_removal;
 use tiphys_rules::sync::operations::{self, Requested, waiting};
 use tiphys_rules::sync::outbox::{Acked, Item, Key};
@@ -65,9 +64,6 @@ impl Renderer for SyncTopic {
         let (id, resource_id) = resource_ids(object.name(), object.uid(), object.resource_version());
         if awaits_successor {
             payload.metadata.deletion_timestamp = None;
-            // The two names must not compete for their resources, even if the old one has never got an entry in the rollout.
-            let spec = Spec::manual(Application::of(&payload).spec().json());
-            payload.set_field("spec", Some(spec));
         }
         Some(Event {
             source: String::new(),

@@ -334,7 +334,7 @@ impl Spec {
         self.shape == other.shape
     }
 
-    pub(crate) fn is_automated(&self) -> bool {
+    pub fn is_automated(&self) -> bool {
         self.shape.is_automated
     }
 

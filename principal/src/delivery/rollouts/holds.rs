@@ -8,6 +8,7 @@ use kube::api::ObjectMeta;
 use parking_lot::{Mutex, RwLock};
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_model::argocd::overlay::Failure;
+use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_rules::pinning::{Revisions, Spec};
 use tiphys_rules::rollouts::plan::{Records, key_of};
@@ -119,8 +120,11 @@ impl Holds for HoldState {
         let records = &self.stored.read().records;
         match records.entry(agent, original) {
             Some(entry) => Hold::By(Box::new(entry.clone())),
-            None if records.awaits_entry(original) => Hold::Awaited,
-            None => Hold::Free,
+            None => match records.able_to_pin(original) {
+                Some(rollout) if original.is_deleting() => Hold::Leaving(rollout.to_owned()),
+                Some(_) => Hold::Awaited,
+                None => Hold::Free,
+            },
         }
     }
 
@@ -130,7 +134,7 @@ impl Holds for HoldState {
                 let trusted = self.stored.read().records.without_hearsay(&entry, original)?;
                 Some(Hold::By(trusted.into()))
             }
-            other @ (Hold::Free | Hold::Awaited) => Some(other),
+            other @ (Hold::Free | Hold::Awaited | Hold::Leaving(_)) => Some(other),
         }
     }
 
@@ -167,10 +171,6 @@ impl Holds for HoldState {
         waits::of_next_commit(original, entry, report)
     }
 
-    fn holding(&self, agent: &AgentName, original: &Object) -> Option<String> {
-        self.stored.read().records.holding(agent, original).map(str::to_owned)
-    }
-
     fn awaits_first_change(&self, agent: &AgentName, original: &Object, rollout: &str) -> bool {
         self.stored.read().records.awaits_first_change(agent, original, rollout)
     }
@@ -205,7 +205,7 @@ impl Holds for HoldState {
         let Some(mark) = RolloutMark::of(copy) else { return };
         let known = match self.of(agent, Kind::Application, original) {
             Hold::By(entry) => Some(entry.mark()),
-            Hold::Free | Hold::Awaited => None,
+            Hold::Free | Hold::Awaited | Hold::Leaving(_) => None,
         };
         if mark.refuses(known.as_ref()) {
             self.ahead.lock().entry(agent.clone()).or_default().insert(key_of(original), copy.clone());

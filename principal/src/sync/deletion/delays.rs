@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 
 use super::ledger::DeletionLedger;
 use super::ledger::rules::CopyId;
+use crate::routing::holds::Hold;
 use crate::routing::status_queue::Urgency;
 use crate::sync::spec::inventory::Inventory;
 
@@ -98,7 +99,10 @@ impl Cluster for ClusterView<'_> {
     }
 
     fn rollout_of(&self, application: &Object) -> Option<String> {
-        self.inventory.holds().holding(self.agent, application)
+        match self.inventory.holds().of(self.agent, Kind::Application, application) {
+            Hold::Leaving(rollout) => Some(rollout),
+            hold @ (Hold::Free | Hold::Awaited | Hold::By(_)) => hold.rollout().map(str::to_owned),
+        }
     }
 
     fn awaits_first_change(&self, application: &Object, rollout: &str) -> bool {

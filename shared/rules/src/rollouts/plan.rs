@@ -152,15 +152,6 @@ impl Records {
         is_same.then(|| Entry { accepted: own, ..entry.clone() })
     }
 
-    /// Returns the rollout that holds an Application. One whose deletion is older than its rollout has no entry, but may still run.
-    pub fn holding(&self, agent: &AgentName, application: &Object) -> Option<&str> {
-        match self.entry(agent, application) {
-            Some(entry) => entry.is_held().then_some(entry.rollout.as_str()),
-            None if application.is_deleting() => self.able_to_pin(application),
-            None => None,
-        }
-    }
-
     /// Returns true if an Application is new to this rollout, which has yet to let the agent's cluster deploy it.
     pub fn awaits_first_change(&self, agent: &AgentName, application: &Object, rollout: &str) -> bool {
         match self.entry(agent, application) {
@@ -170,12 +161,12 @@ impl Records {
     }
 
     /// True if an Application without an entry is about to get one, and must not be sent before.
-    pub fn awaits_entry(&self, application: &Object) -> bool {
+    fn awaits_entry(&self, application: &Object) -> bool {
         self.able_to_pin(application).is_some() && !application.is_deleting()
     }
 
     /// Returns the rollout that selects an Application without an entry, if it has started, and the spec has revisions to pin.
-    fn able_to_pin(&self, application: &Object) -> Option<&str> {
+    pub fn able_to_pin(&self, application: &Object) -> Option<&str> {
         let rollout = self.selecting(application, None)?;
         let is_hydrated = argocd::Application::of(application).spec().source_hydrator().is_some();
         (self.mode(rollout) == Mode::Holding && !is_hydrated).then_some(rollout)

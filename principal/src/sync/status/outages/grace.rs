@@ -106,7 +106,7 @@ impl Grace {
 pub(super) fn has_unseen_spec(original: &Object, hold: &Hold) -> bool {
     let own_spec = || Spec::of_application(original);
     let spec = match hold {
-        Hold::Free => own_spec(),
+        Hold::Free | Hold::Leaving(_) => own_spec(),
         Hold::By(entry) => entry.spec(own_spec).unwrap_or_else(own_spec),
         Hold::Awaited => return false,
     };

@@ -195,12 +195,10 @@ impl Entry {
             application.set_field("spec", Some(spec));
         }
         application.annotate(annotation::ROLLOUT, self.mark().to_string());
-        if application.is_deleting() {
-            // After a rename, Argo CD would take the shared resources back from the new Application, and then delete them
-            // (`autoSync`, 3.4 to 3.6). The pin is left out, or the agent might keep the spec that it has.
-            let spec = Spec::manual(Application::of(application).spec().json());
-            application.set_field("spec", Some(spec));
-        } else if let Some(pin) = self.pin() {
+        // A deletion gets no pin, or the agent might keep the spec that it has, with automated sync.
+        if let Some(pin) = self.pin()
+            && !application.is_deleting()
+        {
             application.annotate(annotation::ROLLOUT_PIN, pin.to_string());
         }
     }

@@ -303,18 +303,6 @@ fn hotfix_terminates_the_older_sync_of_its_scout() {
 }
 
 #[test]
-fn deleted_application_is_sent_without_automated_sync() {
-    let fleet = Fleet::pair();
-    for site in 0..2 {
-        let mut sent = fleet.original(site).unwrap();
-        sent.metadata.deletion_timestamp = sent.metadata.creation_timestamp.clone();
-        fleet.entry(site).unwrap().write_into(&mut sent);
-        assert!(!Spec::of_application(&sent).is_automated());
-        assert_eq!(sent.annotation(annotation::ROLLOUT_PIN), None);
-    }
-}
-
-#[test]
 fn projects_keep_a_rollout_from_another_team() {
     for (fields, pinned, warnings) in [
         (json!({}), 3, 1),
