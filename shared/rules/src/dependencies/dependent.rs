@@ -48,7 +48,8 @@ impl Step {
     }
 }
 
-/// The specs before and after a copy was pinned to the commit that it ran.
+/// The specs before and after a copy was pinned to the commit that it ran. The copy cannot tell such a pin from a step, which
+/// a sync of an older commit must not move.
 #[derive(Debug)]
 struct PinInPlace {
     followed: Spec,
