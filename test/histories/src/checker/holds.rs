@@ -21,8 +21,7 @@ pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
 
 /// Returns true if the workload has had this version or a later one since that time. Nothing holds a rollback or a self-heal.
 fn is_repeated(timeline: &Timeline<'_>, deployment: &Deployment, since: Duration) -> bool {
-    let just_before = deployment.at.saturating_sub(Duration::from_nanos(1));
-    timeline.ran(deployment.target, since..=just_before, |it| it.version.includes(deployment.to))
+    timeline.ran(deployment.target, since..=deployment.just_before(), |it| it.version.includes(deployment.to))
 }
 
 fn check_pause(timeline: &Timeline<'_>, deployment: &Deployment, verdict: &mut Verdict) {
@@ -59,7 +58,7 @@ fn check_rollout(timeline: &Timeline<'_>, deployment: &Deployment, verdict: &mut
     let rollback = timeline.attempts(Step::Rollout(RolloutCommand::Rollback), ..).rfind(|it| {
         it.outcome == Outcome::Done
             && delivery(it) < deployment.requested_at
-            && timeline.kept_commit(it, target.cluster) < to.commit
+            && *timeline.kept_commits(it, target.cluster).end() < to.commit
     });
     if is_repeated(timeline, deployment, rollback.map_or(Duration::ZERO, delivery)) {
         return;
@@ -144,8 +143,8 @@ fn check_dependency(timeline: &Timeline<'_>, deployment: &Deployment, verdict: &
     let settled = timeline.outages_and_pauses(target.cluster).settled_before(at);
     let has_same_branch = was_followed(created) || was_followed(settled.max(created));
     // A person may have restored an image from before an edit that has passed already.
-    let just_before = at.saturating_sub(Duration::from_nanos(1));
-    let is_only_commit = timeline.ran(target, Duration::ZERO..=just_before, |it| it.version.edit == to.edit);
+    let is_only_commit =
+        timeline.ran(target, Duration::ZERO..=deployment.just_before(), |it| it.version.edit == to.edit);
     if is_only_commit && !has_same_branch {
         return;
     }

@@ -29,6 +29,12 @@ pub(super) struct Deployment {
     pub(super) is_manual: bool,
 }
 
+impl Deployment {
+    pub(super) fn just_before(&self) -> Duration {
+        self.at.saturating_sub(Duration::from_nanos(1))
+    }
+}
+
 impl<'a> Timeline<'a> {
     pub(super) fn new(history: &'a History) -> Self {
         let first_intent = Intent::new(&history.features);
@@ -177,11 +183,17 @@ impl<'a> Timeline<'a> {
         self.outages_and_pauses(cluster).deadline(ready)
     }
 
-    /// Returns the newest commit that a cluster may keep after a rollback of the rollout.
-    pub(super) fn kept_commit(&self, rollback: &Action, cluster: Cluster) -> u32 {
+    /// Returns the commits that a cluster may keep after a rollback of the rollout.
+    pub(super) fn kept_commits(&self, rollback: &Action, cluster: Cluster) -> RangeInclusive<u32> {
         // Before the first change, each cluster has the commit that it ran when it was pinned.
-        let first_pin = self.intent(self.pinned_since(cluster)).head.number;
-        rollback.commit.map_or(first_pin, |commit| commit.max(first_pin))
+        let if_pinned_at = |time| {
+            let first_pin = self.intent(time).head.number;
+            rollback.commit.map_or(first_pin, |commit| commit.max(first_pin))
+        };
+        let latest = self.pinned_since(cluster);
+        let creation = self.attempts(Step::Rollout(RolloutCommand::Create), ..).next();
+        let earliest = creation.map_or(latest, |creation| creation.began);
+        if_pinned_at(earliest)..=if_pinned_at(latest)
     }
 
     pub(super) fn outages(&self, cluster: Cluster) -> Disturbances {

@@ -207,12 +207,8 @@ fn check_hotfix(timeline: &Timeline<'_>, action: &Action, verdict: &mut Verdict)
 fn check_rollout_rollback(timeline: &Timeline<'_>, action: &Action, verdict: &mut Verdict) {
     for target in moved_by_rollout(timeline, action.began) {
         let Some(before) = timeline.version(target, action.began) else { continue };
-        let commit = timeline.kept_commit(action, target.cluster);
+        let (oldest, commit) = timeline.kept_commits(action, target.cluster).into_inner();
         let intent = timeline.intent(action.began);
-        // The first pin can be from any moment since the rollout's creation.
-        let created = timeline.attempts(Step::Rollout(RolloutCommand::Create), ..).next();
-        let first_pin = created.map_or(commit, |created| timeline.intent(created.began).head.number);
-        let oldest = action.commit.map_or(first_pin, |commit| commit.max(first_pin));
         if target.app == App::Site && intent.commit(oldest).is_some_and(|kept| kept.frontend == App::Web) {
             verdict.excuse(Exception::RenameNotRolledBack);
             continue;
