@@ -306,7 +306,8 @@ impl<'a> Planner<'a> {
                 Some(of_pin)
             }
             // Edits and the commits of other branches can still become changes.
-            Some(_) | None => agent_hold.wait.is_some().then_some(known),
+            Some(_) | None if agent_hold.wait.is_some() && !may_be_ahead_of(known, held) => Some(known),
+            Some(_) | None => None,
         };
         for branch in missing {
             let Some(revision) = revisions.and_then(|revisions| revisions.get(&branch)) else {
@@ -320,6 +321,17 @@ impl<'a> Planner<'a> {
         }
         Ok(())
     }
+}
+
+/// Returns true if a change with the `known` revisions could take a waiting dependent back. While its edit waits, it keeps the
+/// former spec, with which it may have got another commit.
+fn may_be_ahead_of(known: &Revisions, held: &Held<'_>) -> bool {
+    let Application { object, original, status, .. } = &**held.application;
+    let compared = deployments::compared(object, original).and_then(|spec| status.exact_spec(&spec));
+    let Some(running) = compared.or_else(|| deployments::followed(object, original)) else { return false };
+    let revisions = original.resolve(running.targets()).unwrap_or_default();
+    let is_known = revisions.iter().all(|(branch, revision)| known.get(branch) == Some(revision));
+    !is_known && running.targets() != held.stored.accepted.targets()
 }
 
 /// Explains why an Application of a scout has not found its revisions. `why` is the cause in its status.

@@ -152,7 +152,7 @@ impl Fleet {
 
     fn edit_path(&mut self, path: &str) {
         for site in 0..self.sites.len() {
-            let mut original = self.original(site).unwrap();
+            let Some(mut original) = self.original(site) else { continue };
             original.data["spec"]["source"]["path"] = json!(path);
             self.store(site, original);
         }

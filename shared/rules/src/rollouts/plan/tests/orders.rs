@@ -14,6 +14,7 @@ const SITES: usize = 5;
 #[derive(Clone, Debug)]
 enum Event {
     Push(Option<usize>),
+    EditPath(&'static str),
     Pass {
         edits: usize,
     },
@@ -67,6 +68,7 @@ fn event() -> impl Strategy<Value = Event> {
     let plain = [Event::Read, Event::PassLate, Event::Kill, Event::BackUp, Event::Restore, Event::Apply];
     prop_oneof![
         6 => prop::option::of(0..2usize).prop_map(Event::Push),
+        2 => prop::sample::select(vec!["blue", "green"]).prop_map(Event::EditPath),
         12 => (1..=SITES).prop_map(|edits| Event::Pass { edits }),
         6 => site().prop_map(Event::Deliver),
         6 => site().prop_map(Event::Reconcile),
@@ -97,6 +99,7 @@ impl Run {
         let fleet = &mut self.fleet;
         match event {
             Event::Push(bad_from_wave) => fleet.push(bad_from_wave),
+            Event::EditPath(path) => fleet.edit_path(path),
             Event::Pass { edits } => _ = fleet.pass(edits),
             Event::Deliver(site) => fleet.deliver(site),
             Event::Reconcile(site) => fleet.reconcile(site),

@@ -164,6 +164,26 @@ fn scout_behind_a_broken_dependency_says_so() {
 }
 
 #[test]
+fn waiting_edit_takes_no_dependent_scout_back() {
+    for database in DATABASES {
+        let mut fleet = Fleet::pair().depending_on(Some(database));
+        fleet.push(None);
+        fleet.run(4);
+        fleet.break_databases();
+        fleet.edit_path("moved");
+        assert_eq!(fleet.after(ENOUGH), (Stage::Idle, vec![1, 0]), "{database:?}");
+        let reason = fleet.status().waiting_for.unwrap();
+        assert!(reason.ends_with("waits for db, which is Degraded"), "{reason}");
+
+        for site in &mut fleet.sites {
+            site.local.is_database_broken = false;
+        }
+        assert_eq!(fleet.after(2 * ENOUGH), (Stage::Accepted, vec![1, 1]), "{database:?}");
+        assert!(fleet.sites[0].deployed.is_sorted(), "{database:?}");
+    }
+}
+
+#[test]
 fn replacement_on_a_dependent_scout_has_the_newest_commit() {
     for database in DATABASES {
         let mut fleet = Fleet::pair().needing_approval().depending_on(Some(database));
