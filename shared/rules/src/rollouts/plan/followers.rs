@@ -21,7 +21,11 @@ struct Place {
 impl Planner<'_> {
     /// Answers each agent that keeps a deployment: the pin replaces that, or the cluster is pinned to it.
     pub(super) fn answer_followers(&mut self) {
-        let is_in_progress = self.state.change.as_ref().is_some_and(Change::is_in_progress);
+        // A cluster can skip a change only when that is in its entries. Its agent keeps the deployment until then.
+        if self.phase() == Some(Phase::Capturing) {
+            return;
+        }
+        let is_open = self.phase() == Some(Phase::Open);
         for cluster in &mut self.clusters {
             let mut has_unknown = false;
             for held in &mut cluster.held {
@@ -31,7 +35,7 @@ impl Planner<'_> {
                 answer(&mut held.entry, running, place, self.state.accepted_number());
             }
             // The change could take the cluster back, and its other Applications must not vote for this one.
-            if has_unknown && is_in_progress {
+            if has_unknown && is_open {
                 for held in &mut cluster.held {
                     if let Some(next) = held.entry.next.take() {
                         held.entry.skipped = Some(next);
