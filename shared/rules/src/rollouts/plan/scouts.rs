@@ -18,10 +18,10 @@ use super::members::{Cluster, Held};
 use super::{Application, Planner};
 use crate::dependencies::is_dependent;
 use crate::earlier_releases;
-use crate::pinning::Revisions;
+use crate::pinning::{Revisions, Spec};
 use crate::readiness::deployments;
 use crate::rollout_pin::Purpose;
-use crate::rollouts::record::{At, Change, Mode, Phase};
+use crate::rollouts::record::{At, Change, Mode, Phase, State};
 use crate::rollouts::report::Problem;
 
 /// Another cluster takes over from a scout that is disconnected or paused for this long.
@@ -247,7 +247,7 @@ impl<'a> Planner<'a> {
                     return Err(format!("the scout {scout} is {}", cluster.absence()));
                 }
                 let key = held.key;
-                let (revisions, looked) = match held.application.status.resolved(&held.application.original) {
+                let (revisions, looked) = match held.application.status.resolved(&looking_spec(held)) {
                     Ok(resolved) => resolved,
                     Err(_) if held.stored.at == At::Scout && is_led_by_agent(held) => {
                         dependents.push((cluster, held));
@@ -306,7 +306,9 @@ impl<'a> Planner<'a> {
                 Some(of_pin)
             }
             // Edits and the commits of other branches can still become changes.
-            Some(_) | None if agent_hold.wait.is_some() && !may_be_ahead_of(known, held) => Some(known),
+            Some(_) | None if agent_hold.wait.is_some() && !has_unknown_commit(held, self.state) => {
+                Some(known)
+            }
             Some(_) | None => None,
         };
         for branch in missing {
@@ -323,14 +325,29 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// Returns true if a change with the `known` revisions could take a waiting dependent back. While its edit waits, it keeps the
-/// former spec, with which it may have got another commit.
-fn may_be_ahead_of(known: &Revisions, held: &Held<'_>) -> bool {
+/// Returns the spec with which an Application of a scout looks at its branches. A dependent whose edit waits has its former one.
+fn looking_spec(held: &Held<'_>) -> Spec {
+    let Application { object, original, agent_hold, .. } = &**held.application;
+    if held.stored.at == At::Scout
+        && agent_hold.wait.is_some()
+        && let Some(former) = deployments::compared(object, original)
+        && former.branches().eq(original.branches())
+    {
+        return former;
+    }
+    original.clone()
+}
+
+/// Returns true if a dependent runs a commit that the rollout has not seen, so that a change without it could take it back.
+fn has_unknown_commit(held: &Held<'_>, state: &State) -> bool {
     let Application { object, original, status, .. } = &**held.application;
     let compared = deployments::compared(object, original).and_then(|spec| status.exact_spec(&spec));
     let Some(running) = compared.or_else(|| deployments::followed(object, original)) else { return false };
     let revisions = original.resolve(running.targets()).unwrap_or_default();
-    let is_known = revisions.iter().all(|(branch, revision)| known.get(branch) == Some(revision));
+    let is_known = revisions.iter().all(|(branch, revision)| {
+        state.revisions.get(branch) == Some(revision)
+            || state.changes().any(|change| change.revisions.get(branch) == Some(revision))
+    });
     !is_known && running.targets() != held.stored.accepted.targets()
 }
 

@@ -113,6 +113,22 @@ fn scout_that_outruns_its_pin_starts_a_newer_change() {
 }
 
 #[test]
+fn scout_that_outruns_its_pin_goes_on_to_a_third_commit() {
+    for seconds in 0..8 {
+        let mut fleet = Fleet::pair();
+        fleet.push(None);
+        while fleet.status().state != Stage::Progressing {
+            fleet.run(1);
+        }
+        fleet.push(None);
+        fleet.run(seconds);
+        fleet.push(None);
+        assert_eq!(fleet.after(2 * ENOUGH), (Stage::Accepted, vec![3, 3]), "{seconds}");
+        assert!(fleet.sites[0].deployed.is_sorted(), "{seconds}");
+    }
+}
+
+#[test]
 fn latecomer_is_served_while_the_scout_is_a_dependent() {
     for database in DATABASES {
         let mut fleet = Fleet::pair().depending_on(Some(database));
@@ -165,15 +181,14 @@ fn scout_behind_a_broken_dependency_says_so() {
 
 #[test]
 fn waiting_edit_takes_no_dependent_scout_back() {
-    for database in DATABASES {
+    // Only a dependent that follows its branch by itself still finds the newest commit.
+    for (database, stage) in [(Database::SameBranch, Stage::Idle), (Database::Fixed, Stage::Progressing)] {
         let mut fleet = Fleet::pair().depending_on(Some(database));
         fleet.push(None);
         fleet.run(4);
         fleet.break_databases();
         fleet.edit_path("moved");
-        assert_eq!(fleet.after(ENOUGH), (Stage::Idle, vec![1, 0]), "{database:?}");
-        let reason = fleet.status().waiting_for.unwrap();
-        assert!(reason.ends_with("waits for db, which is Degraded"), "{reason}");
+        assert_eq!(fleet.after(ENOUGH), (stage, vec![1, 0]), "{database:?}");
 
         for site in &mut fleet.sites {
             site.local.is_database_broken = false;
