@@ -333,7 +333,7 @@ impl<'a> Planner<'a> {
             Mode::Holding => {
                 // Decisions that are stored already are carried out, whatever is wrong with the rollout.
                 self.settle_entries();
-                self.answer_followers();
+                self.answer_followers(&memory.changes);
                 self.hold_new();
                 match ready {
                     Ok(policy) => self.step(policy, memory),
@@ -357,7 +357,7 @@ impl<'a> Planner<'a> {
         self.expire_hotfix();
         match &self.state.change {
             Some(change) if change.phase == Phase::Open => self.run_waves(policy, change, memory),
-            Some(change) if change.phase == Phase::Capturing && memory.changes.is_capturing(change) => {
+            Some(change) if memory.changes.is_capturing(change) => {
                 self.capture(change, &memory.changes);
             }
             // This includes a capture that another process has begun, whose content is lost with that process.

@@ -64,7 +64,8 @@ struct Captured {
 
 impl Memory {
     pub(super) fn is_capturing(&self, change: &Change) -> bool {
-        self.captured.as_ref().is_some_and(|captured| captured.id == change.id)
+        change.phase == Phase::Capturing
+            && self.captured.as_ref().is_some_and(|captured| captured.id == change.id)
     }
 }
 

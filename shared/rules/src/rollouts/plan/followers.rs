@@ -4,8 +4,8 @@
 //! commits only from its own changes. A deployment that none of them has may be newer than all, and stays until a scout has looked
 //! again.
 
-use super::Planner;
 use super::members::Held;
+use super::{Planner, changes};
 use crate::pinning::{Revisions, Spec};
 use crate::readiness::deployments;
 use crate::rollouts::record::{At, Change, Entry, Phase, State};
@@ -20,22 +20,23 @@ struct Place {
 
 impl Planner<'_> {
     /// Answers each agent that keeps a deployment: the pin replaces that, or the cluster is pinned to it.
-    pub(super) fn answer_followers(&mut self) {
-        // A cluster can skip a change only when that is in its entries. Its agent keeps the deployment until then.
-        if self.phase() == Some(Phase::Capturing) {
-            return;
-        }
-        let is_open = self.phase() == Some(Phase::Open);
+    pub(super) fn answer_followers(&mut self, memory: &changes::Memory) {
+        let is_capturing = self.state.change.as_ref().is_some_and(|change| memory.is_capturing(change));
+        let is_in_progress = self.state.change.as_ref().is_some_and(Change::is_in_progress);
         for cluster in &mut self.clusters {
             let mut has_unknown = false;
             for held in &mut cluster.held {
                 let Some(running) = unanswered_deployment(held) else { continue };
                 let place = place_of(&running, held, self.state);
+                // A cluster can skip a change only when that is in its entries. Its agent keeps the deployment until then.
+                if place.is_none() && is_capturing {
+                    continue;
+                }
                 has_unknown |= place.is_none();
                 answer(&mut held.entry, running, place, self.state.accepted_number());
             }
             // The change could take the cluster back, and its other Applications must not vote for this one.
-            if has_unknown && is_open {
+            if has_unknown && is_in_progress {
                 for held in &mut cluster.held {
                     if let Some(next) = held.entry.next.take() {
                         held.entry.skipped = Some(next);
