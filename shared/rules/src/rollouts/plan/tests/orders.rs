@@ -306,11 +306,3 @@ fn dependent_scout_keeps_its_commit_through_a_proposal() {
         }
     }
 }
-
-#[test]
-fn cluster_that_returns_during_a_capture_keeps_its_newer_commit() {
-    let takeover = [Event::Connect(0, false), Event::Run(51), Event::Push(None), Event::Run(11)];
-    let second_outage = [Event::Connect(1, false), Event::Push(None), Event::Run(9)];
-    let events = [&takeover[..], &second_outage[..]].concat();
-    assert_eq!(check(false, None, events).map_err(|it| it.to_string()), Ok(()));
-}

@@ -2,7 +2,7 @@
 
 use super::agent::Database;
 use super::*;
-use crate::rollouts::record::Subject;
+use crate::rollouts::record::{Phase, Subject};
 use crate::rollouts::user_syncs::is_futile;
 use crate::rollouts::waits;
 
@@ -70,6 +70,25 @@ fn returning_cluster_skips_a_change_older_than_its_commit() {
 
     fleet.command(&rollback()).unwrap();
     assert_eq!(fleet.after(2).1, [0, 0, 0]);
+}
+
+#[test]
+fn cluster_that_returns_during_a_capture_keeps_its_newer_commit() {
+    let mut fleet = Fleet::new(&[2, 1], &json!({}));
+    fleet.sites[0].agent.is_connected = false;
+    fleet.push(None);
+    // The second cluster takes over, and reports that commit.
+    fleet.run(62);
+    fleet.sites[1].agent.is_connected = false;
+    fleet.push(None);
+    fleet.run(9);
+    fleet.sites[0].agent.is_connected = true;
+    fleet.sites[1].agent.is_connected = true;
+    fleet.run(1);
+    assert_eq!(fleet.stored.records.states[NAME].change.as_ref().unwrap().phase, Phase::Capturing);
+
+    assert_eq!(fleet.after(2 * ENOUGH), (Stage::Accepted, vec![2, 2, 2]));
+    assert_eq!(fleet.sites[0].deployed, [0, 1, 2]);
 }
 
 #[test]
