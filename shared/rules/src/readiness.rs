@@ -264,6 +264,10 @@ impl Status {
         self.last_operation.as_ref().is_some_and(|operation| operation.has_ended() || operation.is_retried)
     }
 
+    pub(crate) fn is_progressing(&self) -> bool {
+        self.health == Some(HealthStatus::Progressing)
+    }
+
     fn failed_operation(&self) -> Option<&Operation> {
         self.last_operation.as_ref().filter(|operation| operation.has_failed())
     }
@@ -340,7 +344,7 @@ impl Status {
         if deploys_spec && running.fails_for_ever {
             return Assessment::new(Readiness::SyncFailed, &running.message);
         }
-        let is_unhealthy = deploys_spec && self.health == Some(HealthStatus::Progressing);
+        let is_unhealthy = deploys_spec && self.is_progressing();
         let readiness = if is_unhealthy { Readiness::Unhealthy } else { Readiness::Pending };
         Assessment::new(readiness, with_cause("syncing", &running.message))
     }

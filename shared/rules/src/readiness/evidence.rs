@@ -132,7 +132,7 @@ impl Evidence {
                 self.was_ready = true;
                 self.debt = SignedDuration::ZERO;
             }
-            Readiness::Unhealthy | Readiness::Degraded => self.settling = SETTLING_TIME,
+            Readiness::Unhealthy | Readiness::Degraded => self.restart_settling(),
             Readiness::Ready
             | Readiness::Pending
             | Readiness::Drifted
@@ -141,6 +141,10 @@ impl Evidence {
             | Readiness::Unrendered => {}
         }
         self.was_left_healthy = self.verdict(SignedDuration::ZERO, timeout).is_healthy();
+    }
+
+    pub(crate) fn restart_settling(&mut self) {
+        self.settling = SETTLING_TIME;
     }
 
     /// Returns true if the Application has been unhealthy for longer than an autoscaler or a rolling update explains. That is a

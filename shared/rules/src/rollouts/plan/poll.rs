@@ -169,6 +169,10 @@ impl<'a> Planner<'a> {
                     None => evidence.add(assessment, timeout, self.now),
                     Some(_) => evidence.add_gap(timeout, self.now),
                 }
+                // The whole start of new pods can fall into the seconds in which a status is pending, as while a pin arrives.
+                if held.application.status.is_progressing() {
+                    evidence.restart_settling();
+                }
                 observations.evidence.insert(key.unwrap_or_else(|| held.key.to_owned()), evidence);
             }
         }

@@ -2,7 +2,7 @@
 
 use super::agent::Database;
 use super::*;
-use crate::rollouts::record::{Phase, Subject};
+use crate::rollouts::record::{At, Phase, Subject};
 use crate::rollouts::user_syncs::is_futile;
 use crate::rollouts::waits;
 
@@ -89,6 +89,24 @@ fn cluster_that_returns_during_a_capture_keeps_its_newer_commit() {
 
     assert_eq!(fleet.after(2 * ENOUGH), (Stage::Accepted, vec![2, 2, 2]));
     assert_eq!(fleet.sites[0].deployed, [0, 1, 2]);
+}
+
+#[test]
+fn pods_that_start_while_the_pin_arrives_have_to_settle() {
+    let mut fleet = Fleet::pair();
+    fleet.push(None);
+    while fleet.entry(0).unwrap().at == At::Scout {
+        fleet.reconcile(0);
+        fleet.report(0);
+        fleet.wait(1);
+        fleet.pass(usize::MAX);
+    }
+    fleet.sites[0].health = Some("Progressing");
+    fleet.reconcile(0);
+    fleet.report(0);
+    fleet.sites[0].health = None;
+    assert_eq!(fleet.after(9), (Stage::Progressing, vec![1, 0]));
+    assert_eq!(fleet.after(ENOUGH), (Stage::Accepted, vec![1, 1]));
 }
 
 #[test]
