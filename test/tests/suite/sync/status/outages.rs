@@ -438,9 +438,12 @@ async fn hydrators_on_one_branch_get_condition() {
         });
         fleet.at_control(Kind::Application, agent).create(&PostParams::default(), &hydrated).await.unwrap();
     }
-    // The first status is compared only with the agents and Applications that the principal knows by then.
+    // The principal's last search may be older than an Application. It then learns of that by its first status.
     for agent in ["one", "two"] {
         Fleet::until_is(&fleet.at_cluster(Kind::Application, agent), APP, "the copy", |_| true).await;
+        merge(&fleet.at_cluster(Kind::Application, agent), APP, json!({"status": healthy("a0")})).await;
+        let has_status = |it: &DynamicObject| it.data["status"]["sync"]["revision"] == "a0";
+        Fleet::until_is(&fleet.at_control(Kind::Application, agent), APP, "the status", has_status).await;
     }
     for (agent, other) in [("one", "two"), ("two", "one")] {
         let cluster = fleet.at_cluster(Kind::Application, agent);
