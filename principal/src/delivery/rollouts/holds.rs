@@ -172,7 +172,11 @@ impl Holds for HoldState {
     }
 
     fn awaits_first_change(&self, agent: &AgentName, original: &Object, rollout: &str) -> bool {
-        self.stored.read().records.awaits_first_change(agent, original, rollout)
+        match self.of(agent, Kind::Application, original) {
+            Hold::By(entry) => entry.rollout == rollout && entry.awaits_first_change(),
+            Hold::Awaited => self.stored.read().records.selecting(original, None) == Some(rollout),
+            Hold::Free | Hold::Leaving(_) => false,
+        }
     }
 
     fn withhold(&self, agent: &AgentName, application: &ResourceKey) {

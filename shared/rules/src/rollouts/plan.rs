@@ -152,19 +152,6 @@ impl Records {
         is_same.then(|| Entry { accepted: own, ..entry.clone() })
     }
 
-    /// Returns true if an Application is new to this rollout, which has yet to let the agent's cluster deploy it.
-    pub fn awaits_first_change(&self, agent: &AgentName, application: &Object, rollout: &str) -> bool {
-        match self.entry(agent, application) {
-            Some(entry) => entry.rollout == rollout && entry.awaits_first_change(),
-            None => self.awaits_entry(application) && self.selecting(application, None) == Some(rollout),
-        }
-    }
-
-    /// True if an Application without an entry is about to get one, and must not be sent before.
-    fn awaits_entry(&self, application: &Object) -> bool {
-        self.able_to_pin(application).is_some() && !application.is_deleting()
-    }
-
     /// Returns the rollout that selects an Application without an entry, if it has started, and the spec has revisions to pin.
     pub fn able_to_pin(&self, application: &Object) -> Option<&str> {
         let rollout = self.selecting(application, None)?;

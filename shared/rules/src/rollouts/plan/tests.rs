@@ -263,7 +263,7 @@ impl Fleet {
         };
         match self.stored.records.entry(&self.sites[site].name, &seen) {
             Some(entry) => entry.write_into(&mut seen),
-            None if self.stored.records.awaits_entry(&seen) => return,
+            None if self.stored.records.able_to_pin(&seen).is_some() => return,
             None => {}
         }
         seen.annotate(annotation::SOURCE_UID, NAME);
