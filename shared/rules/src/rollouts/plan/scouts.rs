@@ -338,7 +338,10 @@ fn looking_spec(held: &Held<'_>) -> Spec {
     original.clone()
 }
 
-/// Returns true if a dependent runs a commit that the rollout has not seen, so that a change without it could take it back.
+/// Returns true if a dependent runs a commit that no change has, so that a change without it could take it back.
+///
+/// That includes the commits in [`State::unchanged`]. Their manifests are the same only with the former spec: such a commit may
+/// have added the directory to which an edit points.
 fn has_unknown_commit(held: &Held<'_>, state: &State) -> bool {
     let Application { object, original, status, .. } = &**held.application;
     let compared = deployments::compared(object, original).and_then(|spec| status.exact_spec(&spec));
