@@ -7,7 +7,7 @@ pub(crate) mod evidence;
 
 use jiff::{SignedDuration, Timestamp};
 use tiphys_model::Object;
-use tiphys_model::argocd::overlay::{LocalSync, split};
+use tiphys_model::argocd::overlay::{LocalSync, is_mere_refusal, split};
 use tiphys_model::argocd::{
     self, HealthStatus, OperationPhase, OperationState, ResourceStatus, SyncStatus, annotation,
 };
@@ -203,6 +203,7 @@ impl Status {
         let first_error = status.conditions().find(|condition| condition.is_error());
         let outage = overlay.outage().map(|outage| line(&outage.cause));
         let last_operation = match (status.operation_state(), &overlay.sync) {
+            (Some(state), _) if is_mere_refusal(state) => LastOperation::None,
             (Some(state), _) => LastOperation::Reported(Operation::of(state)),
             (None, Some(LocalSync::Failed(failed))) if !failed.is_only_result => LastOperation::Covered,
             (None, Some(LocalSync::Queued(_))) => LastOperation::Covered,
@@ -475,6 +476,8 @@ mod tests {
 
     use super::Readiness::{Degraded, NeedsSync, Pending, Ready, SyncFailed, Unhealthy, Unrendered};
     use super::*;
+    use crate::sync::operations::fail_operation;
+    use crate::sync::ownership::Decision;
 
     const OLD: &str = "1111111111111111111111111111111111111111";
     const NEW: &str = "2222222222222222222222222222222222222222";
@@ -524,6 +527,27 @@ mod tests {
             let application = application(sync, health, phase, synced);
             assert_eq!(readiness(&application), expected, "{sync}, {health}, {phase} at {synced}");
             assert_eq!(Status::of(&application).assess(&spec(OLD), None).readiness, Pending);
+        }
+    }
+
+    #[test]
+    fn agents_refusal_is_no_failure_and_hides_none() {
+        for (sync, phase, requested, expected) in [
+            ("Synced", "Succeeded", OLD, Ready),
+            ("Synced", "Succeeded", NEW, Ready),
+            ("OutOfSync", "Succeeded", NEW, Pending),
+            ("Synced", "Failed", OLD, NeedsSync),
+            ("Synced", "Failed", NEW, SyncFailed),
+        ] {
+            let mut application = application(sync, "Healthy", phase, NEW);
+            let request = json!({"sync": {"revision": requested}});
+            for id in ["first", "second"] {
+                let decision =
+                    fail_operation(&application, &request, Some(id), "late", Timestamp::UNIX_EPOCH);
+                let Decision::Replace(refused) = decision else { panic!("the {id} refusal is not written") };
+                application = *refused;
+                assert_eq!(readiness(&application), expected, "{sync}, {phase}, {id} refusal of {requested}");
+            }
         }
     }
 

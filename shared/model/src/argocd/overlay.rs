@@ -15,8 +15,8 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 pub use self::compose::compose;
-pub use self::split::{is_superseded_message, shows_queued_sync, split, split_status};
-pub use self::wording::SUPERSEDED;
+pub use self::split::{is_mere_refusal, is_superseded_message, shows_queued_sync, split, split_status};
+pub use self::wording::{NO_EARLIER_FAILURE, SUPERSEDED};
 use super::{Status, SyncStatus};
 use crate::Object;
 use crate::packed_json::PackedJson;

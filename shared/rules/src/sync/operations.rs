@@ -17,7 +17,7 @@ pub mod waiting;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 use tiphys_model::argocd::field::{OPERATION, OPERATION_STATE};
-use tiphys_model::argocd::overlay::shows_queued_sync;
+use tiphys_model::argocd::overlay::{NO_EARLIER_FAILURE, is_mere_refusal, shows_queued_sync};
 use tiphys_model::argocd::{Application, Operation, OperationPhase, annotation, unstarted_state};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::packed_json::PackedJson;
@@ -321,6 +321,9 @@ pub fn set_operation(existing: &Object, operation: &Value, request: Option<&str>
 
 /// Records a requested operation as failed without starting it. Users see `reason` where Argo CD shows its own errors.
 /// Decides nothing if the cluster has taken the request already, has another operation, or deletes the Application.
+///
+/// This replaces the result of the last sync. Rollouts and dependents must neither miss a failed hook there nor take the refusal
+/// for one, so the message says if there was none.
 pub fn fail_operation(
     existing: &Object,
     operation: &Value,
@@ -334,9 +337,16 @@ pub fn fail_operation(
     }
     let mut next = existing.clone();
     note_taken(&mut next, request);
-    let state = unstarted_state(operation, &OperationPhase::Error, reason, now);
+    let ending = if has_failed_sync(existing) { "" } else { NO_EARLIER_FAILURE };
+    let state = unstarted_state(operation, &OperationPhase::Error, &format!("{reason}{ending}"), now);
     next.edit_status(|status| status[OPERATION_STATE] = state);
     Decision::replace(existing, next)
+}
+
+fn has_failed_sync(application: &Object) -> bool {
+    let status = Application::of(application).status();
+    let Some(last) = status.operation_state() else { return false };
+    last.phase().is_some_and(|phase| phase.has_failed()) && !is_mere_refusal(last)
 }
 
 /// Returns true if a requested operation has to wait because the cluster has another one that has not ended.

@@ -58,6 +58,11 @@ pub fn is_superseded_message(message: &str) -> bool {
     message.starts_with(wording::SUPERSEDED)
 }
 
+/// Returns true if an agent has failed this sync without starting it, and no failure of Argo CD is hidden by that.
+pub fn is_mere_refusal(state: OperationState<'_>) -> bool {
+    state.message().ends_with(wording::NO_EARLIER_FAILURE)
+}
+
 /// Moves the principal's conditions from the status into the overlay, and restores the states that they have replaced.
 fn take_conditions(status: &mut Value, overlay: &mut Overlay) {
     let hides_revisions = Comparison::new(&status[SYNC]).revisions().iter().len() == 0;
