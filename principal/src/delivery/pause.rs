@@ -30,7 +30,7 @@ use tiphys_model::cluster_claims::ClusterClaims;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Kind, Mode, ResourceKey, Target};
 use tiphys_rules::pause::{self, Command, ListedPause, RELEASE_TIME, Record, Unlogged};
-use tiphys_rules::sync::outbox::{Held, Key};
+use tiphys_rules::sync::outbox::Held;
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::pump::Outgoing;
 use tiphys_sync::session::topic::Topic;
@@ -398,7 +398,7 @@ impl PauseController {
             let is_closing_windows = agent.has(Feature::PauseWitness)
                 && !pauses.is_finished()
                 && now.duration_since(began) < CLOSING_TIME;
-            if is_closing_windows || has_pending(&agent, &Target::AppProject) {
+            if is_closing_windows || is_delivering(&agent, &Target::AppProject) {
                 others_wait = true;
                 continue;
             }
@@ -417,8 +417,8 @@ impl PauseController {
             let Some(began) = pauses.releasing() else { continue };
             let Some(connected) = agent.connected_since() else { continue };
 
-            let is_sending =
-                now.duration_since(connected) < COMPARISON_TIME || has_pending(&agent, &Target::Application);
+            let is_sending = now.duration_since(connected) < COMPARISON_TIME
+                || is_delivering(&agent, &Target::Application);
             let waited = now.duration_since(began.max(connected)).unsigned_abs();
             if is_sending && waited < RELEASE_TIME {
                 others_wait = true;
@@ -522,8 +522,6 @@ impl PauseController {
     }
 }
 
-/// Returns true if the agent has yet to acknowledge a message of this target.
-fn has_pending(agent: &Agent, target: &Target) -> bool {
-    let is_of_target = |key: &Key| key.target().as_ref() == Some(target);
-    agent.outbox.read(|outbox| outbox.pending().any(|(key, _)| is_of_target(key)))
+fn is_delivering(agent: &Agent, target: &Target) -> bool {
+    agent.outbox.read(|outbox| outbox.is_delivering(target))
 }

@@ -87,6 +87,11 @@ impl<T> PendingMessages<T> {
         self.withdraw.is_some() || self.terminate.is_some()
     }
 
+    /// Returns true if the start of an operation is in flight, and the peer has left an earlier attempt unacknowledged.
+    pub(super) fn repeats_operation(&self) -> bool {
+        matches!(self.in_flight, Some(InFlight { item: Item::Operation(_), attempts: 2.., .. }))
+    }
+
     pub(super) fn take_ending(&mut self) -> Option<Item<T>> {
         self.withdraw.take().map(Item::Withdraw).or_else(|| self.terminate.take().map(Item::Terminate))
     }

@@ -12,7 +12,7 @@ use tiphys_agent::delivery::pause::PauseSettings;
 use tiphys_core::process::clock;
 use tiphys_kube::informer::number;
 use tiphys_model::Kind;
-use tiphys_rules::pause::{Command, Record, STORED_PAUSES};
+use tiphys_rules::pause::{Command, RELEASE_TIME, Record, STORED_PAUSES};
 use tower::{BoxError, Service as _, service_fn};
 
 use super::{command, create_project, issue, until_agents};
@@ -352,4 +352,25 @@ async fn windows_open_after_held_changes() {
     assert_eq!(copies.len(), 61);
     let version = |it: &DynamicObject| number(it.metadata.resource_version.as_deref().unwrap());
     assert!(copies.iter().all(|copy| version(copy) < version(&opened)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn sync_behind_a_halted_one_does_not_keep_windows_closed() {
+    let fleet = Fleet::embedded(&["agent"]).await;
+    let projects = own_project(&fleet, "default").await;
+    let here = copy(&fleet).await;
+    command(&fleet, Command::Pause).await;
+    until_agents(&fleet, "paused", 1).await;
+    let request = json!({"operation": {"sync": {"prune": true}}});
+    merge(&fleet.at_control(Kind::Application, "agent"), "guestbook", request).await;
+    let halted = json!({"initiatedBy": {"automated": true}, "sync": {}});
+    let message = "Sync operation blocked by sync window";
+    let state = json!({"phase": "Running", "message": message, "startedAt": "2026-01-11T10:00:00Z", "operation": halted});
+    merge(&here, "guestbook", json!({"operation": halted, "status": {"operationState": state}})).await;
+
+    command(&fleet, Command::Running).await;
+    let opened = Fleet::until_is(&projects, "default", "no window", |it| !is_closed(it));
+    tokio::time::timeout(RELEASE_TIME / 2, opened).await.expect("the windows wait for the sync");
+    assert_eq!(here.get("guestbook").await.unwrap().data["operation"], halted);
 }

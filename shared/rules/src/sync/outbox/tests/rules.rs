@@ -93,6 +93,20 @@ fn lost_message_is_repeated_unless_a_newer_one_replaces_it() {
 }
 
 #[test]
+fn only_a_repeated_operation_counts_as_delivered() {
+    for (change, expected) in [(Update("a"), true), (Delete("last"), true), (Start("sync"), false)] {
+        let now = Instant::now();
+        let mut outbox = Outbox::default();
+        apply(&mut outbox, &[change]);
+        assert!(!outbox.is_delivering(&Target::AppProject), "{change:?}");
+        send(&mut outbox, now);
+        assert!(outbox.is_delivering(&Target::Application), "{change:?}");
+        send(&mut outbox, now + RESEND_FIRST);
+        assert_eq!(outbox.is_delivering(&Target::Application), expected, "{change:?}");
+    }
+}
+
+#[test]
 fn cancelled_deletion_is_dropped_only_for_the_same_object() {
     for (deleted, expected) in
         [("this", vec![updated("this")]), ("earlier", vec![Item::Delete("earlier"), updated("this")])]
