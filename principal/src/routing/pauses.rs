@@ -36,6 +36,9 @@ pub(crate) trait PauseWindows: Debug + Send + Sync {
     /// Returns the pauses that are in force for the agent, including its own.
     fn in_force(&self, agent: &Agent) -> Vec<Record>;
 
+    /// Returns true if the agent's last pause has ended, and it keeps its windows until the held changes have arrived.
+    fn is_resuming(&self, agent: &Agent) -> bool;
+
     /// Adds the windows of the agent's pauses to an AppProject that is about to be sent, unless the agent adds them itself.
     fn add_to(&self, agent: &Agent, project: &mut Object);
 

@@ -26,6 +26,8 @@ pub struct HoldFacts {
     pub pauses: Vec<Record>,
     /// True if the Application is exempt from a pause whose sync window still stops its automated syncs.
     pub is_exempt: bool,
+    /// True if the last pause has ended, and its sync windows stay until the cluster has the changes that it has held.
+    pub is_resuming: bool,
     pub rollout: Option<RolloutWait>,
 }
 
@@ -60,7 +62,12 @@ pub fn of(
     if reasons.is_empty() && overlay.unknown.is_some() {
         reasons.push("the cluster is about to do the refresh that has waited for it".to_owned());
     }
-    if Application::of(application).overview().sync == Some(SyncStatus::OutOfSync)
+    let is_out_of_sync = Application::of(application).overview().sync == Some(SyncStatus::OutOfSync);
+    if reasons.is_empty() && is_out_of_sync && facts.is_resuming {
+        reasons
+            .push("cluster is resuming; syncs go on when the changes from its pause have arrived".to_owned());
+    }
+    if is_out_of_sync
         && let Some(project) = project()
         && let Some(window) = sync_windows::blocking(&project, application, now)
     {
@@ -161,6 +168,7 @@ mod tests {
             ("Synced", vec![], HoldFacts { pauses: vec![local], ..none() }, "ConfigMap tiphys-control"),
             ("Synced", vec![], HoldFacts { is_disconnected: true, ..none() }, "when its agent is back"),
             ("Synced", vec![], HoldFacts { is_exempt: true, ..none() }, "`tiphys fleet pass /shop`"),
+            ("OutOfSync", vec![], HoldFacts { is_resuming: true, ..none() }, "cluster is resuming"),
             ("Unknown", vec![("RefreshPending", "")], none(), "about to do the refresh"),
             ("OutOfSync", vec![], none(), "`argocd proj windows list retail`"),
             (

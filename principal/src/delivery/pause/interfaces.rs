@@ -58,6 +58,10 @@ impl PauseWindows for AgentWindows {
         pauses
     }
 
+    fn is_resuming(&self, agent: &Agent) -> bool {
+        agent.state::<Pauses>().releasing().is_some()
+    }
+
     fn add_to(&self, agent: &Agent, project: &mut Object) {
         if !agent.has(Feature::OwnWindows) {
             agent.state::<Pauses>().close_windows(project, agent.has(Feature::PauseWitness));

@@ -154,12 +154,14 @@ impl Inventory {
             None => Application::of(application).overview().condition(INVALID_SPEC).is_none(),
         };
         let pauses = agent.as_ref().map(|agent| self.windows.in_force(agent)).unwrap_or_default();
+        let is_resuming = agent.as_ref().is_some_and(|agent| self.windows.is_resuming(agent));
         let is_exempt =
             agent.is_some_and(|agent| agent.outbox.read(|outbox| outbox.exemptions().contains(&key)));
         HoldFacts {
             is_disconnected,
             is_exempt: is_exempt && pauses.iter().any(|pause| pause.depth == Depth::Syncs),
             pauses: if is_exempt { Vec::new() } else { pauses },
+            is_resuming,
             rollout: self.holds.wait(name, application),
         }
     }
