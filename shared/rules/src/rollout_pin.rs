@@ -8,15 +8,17 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use strum::{Display, EnumString};
 use tiphys_model::Object;
 use tiphys_model::argocd::{AHEAD_OF_ROLLOUT, Application, PINNED_BY_DEPENDENCY, WAITING_FOR_DEPENDENCY};
-use tiphys_model::argocd::{DEPENDENCY_ERROR, Operation, annotation};
+use tiphys_model::argocd::{DEPENDENCY_ERROR, Operation, annotation, field};
 use tiphys_model::object::ObjectExt as _;
 
 use crate::pinning::{DeploymentId, Spec};
 use crate::readiness::{Status, deployments, line};
-use crate::sync::held_spec;
+use crate::sync::ownership::Decision;
+use crate::sync::{held_spec, operations};
 
 /// The reason for which a rollout gives a cluster a spec.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Display, EnumString)]
@@ -104,6 +106,32 @@ pub(crate) fn looks_after_following(wanted: &Object, copy: &Object) -> bool {
             || held_spec::has_followed_before_look(copy))
 }
 
+/// Changes a decision that gives a copy a look for commits, so that a sync which waits there still deploys the former spec.
+///
+/// A sync under a pin names no sources. Argo CD takes them from the spec when it starts (`newSyncOperationResult`, 3.4 to 3.6), so
+/// it would deploy the newest commit and edit, which the look is only meant to find.
+pub fn with_waiting_sync_pinned(decision: Decision, existing: Option<&Object>) -> Decision {
+    match (decision, existing) {
+        (Decision::Replace(mut next), Some(copy)) if is_look(&next) && !is_look(copy) => {
+            if let Some(mut sync) = waiting_sync_of_spec(copy).cloned() {
+                Spec::of_application(copy).write_into(&mut sync);
+                next.set_field(field::OPERATION, Some(sync));
+            }
+            Decision::Replace(next)
+        }
+        (decision, _) => decision,
+    }
+}
+
+/// Returns the operation of a copy if Argo CD has yet to start it, and it names nothing to deploy in the place of the spec.
+fn waiting_sync_of_spec(copy: &Object) -> Option<&Value> {
+    let operation = Application::of(copy).operation()?;
+    let sync = operation.sync();
+    let names_content =
+        sync.sources().iter().len() > 0 || sync.revisions().iter().len() > 0 || sync.has_local_manifests();
+    (!names_content && !operations::is_running(copy)).then(|| operation.json())
+}
+
 fn is_look(application: &Object) -> bool {
     Pin::of(application).is_some_and(|pin| pin.purpose == Purpose::Look)
 }
@@ -171,7 +199,7 @@ impl AgentHold {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
 
@@ -248,6 +276,30 @@ mod tests {
             copy.set_field("operation", Some(json!({"sync": sync, "initiatedBy": {"username": "admin"}})));
             let kept = kept_spec(&wanted, &copy).map(|spec| spec.targets()[0].clone());
             assert_eq!(kept, expected.map(commit), "dry run: {is_dry_run}");
+        }
+    }
+
+    #[test]
+    fn sync_that_waits_during_a_look_deploys_the_pin() {
+        let of_pin = json!({"prune": true, "source": source(&commit('1')), "revision": commit('1')});
+        let plain = json!({"prune": true});
+        let named = json!({"revision": commit('2')});
+        for (case, purpose, sync, phase, expected) in [
+            ("waiting", "look", &plain, None, &of_pin),
+            ("running", "look", &plain, Some("Running"), &plain),
+            ("with its own revision", "look", &named, None, &named),
+            ("before another pin", "step", &plain, None, &plain),
+        ] {
+            let mut copy = application(&commit('1'), "old");
+            copy.set_field("operation", Some(json!({"sync": sync})));
+            copy.set_field("status", Some(json!({"operationState": {"phase": phase}})));
+            let mut next = copy.clone();
+            next.set_field("spec", Some(json!({"source": source("main")})));
+            next.annotate(annotation::ROLLOUT_PIN, purpose);
+
+            let decision = with_waiting_sync_pinned(Decision::Replace(Box::new(next)), Some(&copy));
+            let Decision::Replace(written) = decision else { panic!("{case}: nothing is written") };
+            assert_eq!(written.data["operation"]["sync"], *expected, "{case}");
         }
     }
 

@@ -27,6 +27,7 @@ use tiphys_model::pattern::NamePattern;
 use tiphys_model::resource::{Adoption, Published};
 use tiphys_model::{Kind, Object, ResourceKey, SourceUid};
 use tiphys_rules::pause::{self, Record};
+use tiphys_rules::rollout_pin;
 use tiphys_rules::sync::mirror::{Desired, Mirror, Refusal};
 use tiphys_rules::sync::ownership::{self, AdoptionPolicy, Decision, Policy};
 use tiphys_rules::sync::preserved::PreservedKeys;
@@ -337,7 +338,12 @@ impl Reconciler {
         let wanted = self.allowed(key, existing);
         let policy = self.policy(key.kind);
         let is_used = || self.is_used(key);
-        ownership::decide(key.kind, self.rules.scope, existing, wanted.as_ref(), policy, &is_used)
+        let decision =
+            ownership::decide(key.kind, self.rules.scope, existing, wanted.as_ref(), policy, &is_used);
+        match self.rules.scope {
+            Scope::Spec => rollout_pin::with_waiting_sync_pinned(decision, existing),
+            Scope::Status | Scope::Whole => decision,
+        }
     }
 
     /// Adds a backup of `existing` to a managed agent's decision that turns this object into a copy.
