@@ -254,6 +254,8 @@ struct Planner<'a> {
     clusters: Vec<Cluster<'a>>,
     /// The Applications that the rollout holds, but no longer selects.
     unselected: Vec<Held<'a>>,
+    /// The Applications that are being deleted. Their entries stay as they are until they are gone.
+    deleting: Vec<Held<'a>>,
     orphans: Vec<Orphan<'a>>,
     /// The new entries, and the edits of orphans. Those of held Applications follow from their drafts.
     edits: Vec<Edit>,
@@ -297,6 +299,7 @@ impl<'a> Planner<'a> {
             next: state.clone(),
             clusters: members.selected.into_iter().map(cluster).collect(),
             unselected: members.unselected,
+            deleting: members.deleting,
             orphans: members.orphans,
             edits: Vec::new(),
             questions: Vec::new(),

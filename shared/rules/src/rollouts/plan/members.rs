@@ -15,6 +15,7 @@ use crate::rollouts::record::{At, Change, Entry, Mode};
 pub(super) struct Members<'a> {
     pub(super) selected: BTreeMap<&'a AgentName, Vec<Member<'a>>>,
     pub(super) unselected: Vec<Held<'a>>,
+    pub(super) deleting: Vec<Held<'a>>,
     pub(super) orphans: Vec<Orphan<'a>>,
 }
 
@@ -136,11 +137,16 @@ pub(super) fn by_rollout<'a>(snapshot: &Snapshot<'a>) -> BTreeMap<&'a str, Membe
         records.rollouts.keys().chain(started).map(|name| (name.as_str(), Members::default())).collect();
     for (key, (agent, application)) in applications {
         let Some(agent) = agent else { continue };
-        if application.object.is_deleting() {
-            continue;
-        }
         let entry = records.entry(agent, &application.object);
         let member = Member { agent, key, application, entry };
+        if application.object.is_deleting() {
+            if let Some(entry) = entry
+                && let Some(members) = all.get_mut(entry.rollout.as_str())
+            {
+                members.deleting.push(Held::new(member, entry));
+            }
+            continue;
+        }
         let selecting = records.selecting(&application.object, entry);
         if let Some(name) = selecting {
             all.entry(name).or_default().selected.entry(agent).or_default().push(member);

@@ -297,9 +297,9 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the Applications that have left the rollout with a part of the change. Their clusters' others must not vote for them.
-    fn missing_parts(&self, change: &Change) -> BTreeMap<&'a AgentName, &'a str> {
-        let unselected = self.unselected.iter().map(|it| (it.agent, it.key, it.stored));
-        let all = unselected.chain(self.orphans.iter().map(|it| (it.agent, it.key, it.entry)));
+    pub(super) fn missing_parts(&self, change: &Change) -> BTreeMap<&'a AgentName, &'a str> {
+        let existing = self.unselected.iter().chain(&self.deleting).map(|it| (it.agent, it.key, it.stored));
+        let all = existing.chain(self.orphans.iter().map(|it| (it.agent, it.key, it.entry)));
         all.filter(|(.., entry)| entry.next_of(change).is_some_and(|next| next.spec != entry.accepted))
             .map(|(agent, key, _)| (agent, key))
             .collect()

@@ -413,17 +413,30 @@ fn new_application_with_an_old_name_and_other_labels_is_free() {
 }
 
 #[test]
-fn cluster_does_not_vote_for_a_deleted_part_of_the_change() {
-    let mut fleet = Fleet::new(&[1, 1], &json!({"soak": "1m"}));
-    fleet.push(None);
-    fleet.run(ENOUGH);
-    let (agent, entry) = (fleet.sites[0].name.clone(), fleet.entry(0).unwrap().clone());
-    Arc::make_mut(fleet.stored.records.entries.get_mut(&agent).unwrap()).insert("edge-0/web".into(), entry);
-    assert_eq!(fleet.after(300), (Progressing, vec![1, 0]));
-    assert_eq!(
-        fleet.status().waves[0].clusters[0].reason,
-        "edge-0/web has the change, and is deleted or not selected"
-    );
+fn change_with_a_deleted_part_waits_for_a_newer_one() {
+    for is_gone in [true, false] {
+        let mut fleet = Fleet::new(&[1, 1], &json!({"soak": "1m"}));
+        fleet.push(None);
+        fleet.run(ENOUGH);
+        let entry = fleet.entry(0).unwrap().clone();
+        let entries = fleet.stored.records.entries.get_mut(&fleet.sites[0].name).unwrap();
+        Arc::make_mut(entries).insert("edge-0/web".into(), entry);
+        if !is_gone {
+            let mut deleting = fleet.original(0).unwrap();
+            deleting.metadata.name = Some("web".to_owned());
+            deleting.metadata.deletion_timestamp.clone_from(&deleting.metadata.creation_timestamp);
+            fleet.store(0, deleting);
+        }
+        assert_eq!(fleet.after(300), (Progressing, vec![1, 0]), "gone: {is_gone}");
+        assert_eq!(
+            fleet.status().waves[0].clusters[0].reason,
+            "edge-0/web has the change, and is deleted or not selected"
+        );
+
+        fleet.push(None);
+        assert_eq!(fleet.after(400), (Accepted, vec![2, 2]), "gone: {is_gone}");
+        assert_eq!(fleet.sites[1].deployed, [0, 2]);
+    }
 }
 
 #[test]
