@@ -73,9 +73,24 @@ pub(crate) fn sync_of_branch(application: &Object) -> Option<Spec> {
 
 /// Returns the exact spec to which a cluster has followed the branches of `spec`, by itself or by the pins of its agent.
 pub(crate) fn followed(application: &Object, spec: &Spec) -> Option<Spec> {
-    compared(application, spec)
-        .filter(|compared| !compared.floats())
-        .or_else(|| last_begun(application, spec))
+    compared_pin(application, spec).or_else(|| last_begun(application, spec))
+}
+
+/// Returns the same as [`followed`], or `None` if that may have a newer commit than Argo CD's last comparison.
+///
+/// Argo CD requests an automated sync before it writes the comparison that has led to it (`processAppRefreshQueueItem`, 3.4 to 3.6).
+pub(crate) fn followed_before_comparison(application: &Object, spec: &Spec) -> Option<Spec> {
+    let (reported, _) = split(application);
+    let status = reported.status();
+    let is_compared_since = match status.operation_state() {
+        Some(state) => status.reconciled_at() > state.started_at().parse().ok(),
+        None => automated_sync_of_branch(application).is_none(),
+    };
+    if is_compared_since { followed(application, spec) } else { compared_pin(application, spec) }
+}
+
+fn compared_pin(application: &Object, spec: &Spec) -> Option<Spec> {
+    compared(application, spec).filter(|compared| !compared.floats())
 }
 
 /// Returns the revisions of the last sync in an Application's history. The list is empty if it has no history.

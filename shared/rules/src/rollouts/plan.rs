@@ -80,6 +80,11 @@ impl Application {
         deployments::followed(&self.object, &self.original).map(|spec| spec.deployment_id())
     }
 
+    /// Returns that deployment if it is not newer than the commits in the status, so that a pin of those may replace it.
+    fn followed_before_comparison(&self) -> Option<DeploymentId> {
+        deployments::followed_before_comparison(&self.object, &self.original).map(|spec| spec.deployment_id())
+    }
+
     fn created(&self) -> Timestamp {
         self.object.metadata.creation_timestamp.as_ref().map(|time| time.0).unwrap_or_default()
     }

@@ -58,7 +58,7 @@ struct Captured {
     id: String,
     /// The spec of each Application, by its key.
     specs: BTreeMap<String, Spec>,
-    /// The deployment that each Application of a scout had at that time, which is therefore not newer than the change.
+    /// The deployment that each Application of a scout had at that time, if it is known not to be newer than the change.
     followed: BTreeMap<String, DeploymentId>,
 }
 
@@ -453,8 +453,9 @@ impl<'a> Planner<'a> {
             is_superseded: false,
         };
         let scouts = self.held().filter(|held| held.stored.at == At::Scout);
-        let followed =
-            scouts.filter_map(|held| Some((held.key.to_owned(), held.application.followed()?))).collect();
+        let followed = scouts
+            .filter_map(|held| Some((held.key.to_owned(), held.application.followed_before_comparison()?)))
+            .collect();
         let specs = self.held().map(|held| held.key.to_owned()).zip(candidate.specs).collect();
         *memory = Memory {
             captured: Some(Captured { id: change.id.clone(), specs, followed }),

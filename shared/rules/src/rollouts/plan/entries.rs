@@ -234,7 +234,11 @@ impl<'a> Planner<'a> {
         }
         let deployed = deployments::deployed(&application.object, &application.original)?;
         // A Synced Application is pinned to the compared commit, which is later than its last sync if that had the same manifests.
-        let replaces = if application.status.is_synced(&deployed) { application.followed() } else { None };
+        let replaces = if application.status.is_synced(&deployed) {
+            application.followed_before_comparison()
+        } else {
+            None
+        };
         Some(Entry {
             is_reported: true,
             purpose: Some(Purpose::Stay),

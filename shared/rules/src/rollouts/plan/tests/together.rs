@@ -29,6 +29,26 @@ impl Fleet {
         }
     }
 
+    /// Pushes a commit. The first cluster reports its sync, but not yet the comparison that has found it.
+    fn sync_ahead_of_status(&mut self, has_started: bool) {
+        self.push(None);
+        let copy = self.sites[0].copy.clone().unwrap();
+        let sync = json!({"source": copy.data["spec"]["source"], "revision": commit(self.head)});
+        let operation = json!({"sync": sync, "initiatedBy": {"automated": true}});
+        let mut original = self.original(0).unwrap();
+        if has_started {
+            let state = json!({"phase": "Running", "startedAt": self.now, "operation": operation, "syncResult": sync});
+            original.edit_status(|status| status["operationState"] = state);
+        }
+        original.set_field("operation", Some(operation));
+        self.store(0, original.clone());
+        self.pass(usize::MAX);
+
+        original.set_field("operation", None);
+        self.store(0, original);
+        self.reconcile(0);
+    }
+
     /// Adds a cluster to the second wave, whose Application has these settings for Helm. Returns its index.
     fn join(&mut self, helm: Value) -> usize {
         let site = self.sites.len();
@@ -89,6 +109,34 @@ fn cluster_that_returns_during_a_capture_keeps_its_newer_commit() {
 
     assert_eq!(fleet.after(2 * ENOUGH), (Stage::Accepted, vec![2, 2, 2]));
     assert_eq!(fleet.sites[0].deployed, [0, 1, 2]);
+}
+
+#[test]
+fn sync_ahead_of_its_comparison_outlasts_a_capture() {
+    for has_started in [false, true] {
+        let mut fleet = Fleet::pair();
+        fleet.push(None);
+        fleet.run(5);
+        fleet.wait(10);
+        fleet.sync_ahead_of_status(has_started);
+        assert_eq!(fleet.stored.records.states[NAME].change.as_ref().unwrap().phase, Phase::Capturing);
+        assert_eq!(fleet.after(2 * ENOUGH), (Stage::Accepted, vec![2, 2]));
+        assert_eq!(fleet.sites[0].deployed, [0, 1, 2], "started: {has_started}");
+    }
+}
+
+#[test]
+fn sync_ahead_of_its_comparison_outlasts_the_first_pin() {
+    for has_started in [false, true] {
+        let mut fleet = Fleet::pair();
+        fleet.command(&Command::Release { only_unselected: false }).unwrap();
+        fleet.run(5);
+        fleet.stored.records.states.clear();
+        fleet.pass(usize::MAX);
+        fleet.sync_ahead_of_status(has_started);
+        assert_eq!(fleet.after(2 * ENOUGH), (Stage::Accepted, vec![1, 1]));
+        assert_eq!(fleet.sites[0].deployed, [0, 1], "started: {has_started}");
+    }
 }
 
 #[test]
