@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tiphys_histories::history::{Action, Outcome};
 use tiphys_histories::intent::Intent;
 use tiphys_histories::script::{Feature, Script};
-use tiphys_histories::step::{Cluster, Step, Target};
+use tiphys_histories::step::{Cluster, Notice, Step, Target};
 use tiphys_kube::client::is_not_found;
 use tokio::time::sleep;
 
@@ -21,11 +21,14 @@ use super::fleet::Fleet;
 use super::manifests;
 use super::recorder::Recorder;
 use crate::git::Git;
+use crate::installation::realm::ARGOCD;
 use crate::installation::{create_namespace, until_with_interval};
 use crate::objects::workloads;
 
 /// The time between two looks at something that a team waits for.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+/// While nothing changes, the clusters poll Git this often.
+const POLL_INTERVAL: Duration = Duration::from_secs(20);
 
 pub(super) struct Team<'a> {
     fleet: &'a Fleet,
@@ -85,7 +88,11 @@ impl<'a> Team<'a> {
         let name = self.application_name(target);
         let until_status = async |what: &str, is_so: fn(&Value) -> bool| {
             let look = async || self.application(target).await.is_ok_and(|it| is_so(&it["status"]));
-            until_with_interval(&format!("{what} of {name}"), LOOK_INTERVAL, look).await
+            let what = format!("{what} of {name}");
+            tokio::select! {
+                outcome = until_with_interval(&what, LOOK_INTERVAL, look) => outcome,
+                outcome = self.poll_for_overlooked_sync(target) => outcome,
+            }
         };
         if self.syncs_by_hand() {
             until_status("the first comparison", |status| status["sync"]["status"] == "OutOfSync").await?;
@@ -93,6 +100,21 @@ impl<'a> Team<'a> {
         }
         // A RollingSync repeats its request, which removes the result. If the controller misses that one, no other result follows.
         until_status("the first deployment", |status| status["history"][0].is_object()).await
+    }
+
+    /// Stands in for Argo CD's next poll while a sync is on the cluster, and its controller has not started it. That is the
+    /// exception `refresh-missed`. Returns only with an error.
+    async fn poll_for_overlooked_sync(&self, target: Target) -> anyhow::Result<()> {
+        let name = self.application_name(target);
+        let on_cluster = workloads(self.fleet.client(target.cluster), "Application", ARGOCD);
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let Some(copy) = on_cluster.get_opt(&name).await? else { continue };
+            if copy.data["operation"].is_object() && copy.data["status"]["operationState"].is_null() {
+                println!("  Argo CD has not started the first sync of {name}, and polls");
+                self.refresh_one(target, Notice::Poll).await?;
+            }
+        }
     }
 
     pub(super) async fn play(&mut self) -> anyhow::Result<()> {

@@ -12,7 +12,7 @@ use tiphys_histories::step::{Notice, Operation, RolloutCommand, Step, Target};
 use tokio::time::sleep;
 
 use super::rollout::needs_approval;
-use super::{LOOK_INTERVAL, Team};
+use super::{LOOK_INTERVAL, POLL_INTERVAL, Team};
 
 /// The clusters are watched for at least this long after the last step, because an agent that returns can still do harm.
 const AFTERMATH: Duration = Duration::from_secs(40);
@@ -20,8 +20,6 @@ const AFTERMATH: Duration = Duration::from_secs(40);
 const STUCK_AFTER: Duration = Duration::from_secs(100);
 /// It also gives up after this time, in case a workload changes for ever.
 const TIMEOUT: Duration = Duration::from_mins(5);
-/// While nothing changes, the clusters poll Git this often.
-const POLL_INTERVAL: Duration = Duration::from_secs(20);
 
 impl Team<'_> {
     pub(in crate::histories) async fn converge(&mut self) -> anyhow::Result<()> {

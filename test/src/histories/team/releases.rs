@@ -3,7 +3,7 @@
 use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, DynamicObject, Patch, PatchParams};
 use serde_json::{Value, json};
-use tiphys_histories::step::Notice;
+use tiphys_histories::step::{Notice, Target};
 use tiphys_model::argocd::annotation::REFRESH;
 
 use super::super::manifests::{self, Specs};
@@ -51,19 +51,23 @@ impl Team<'_> {
 
     pub(super) async fn refresh(&self, notice: Notice) -> anyhow::Result<()> {
         for target in self.intent.targets() {
-            let api = match notice {
-                Notice::Webhook => self.applications(target),
-                Notice::Poll => workloads(self.fleet.client(target.cluster), "Application", ARGOCD),
-            };
-            let name = self.application_name(target);
-            let Some(application) = api.get_opt(&name).await? else { continue };
-            // Argo CD's controller can miss a request, as the journeys' `stuck_applications.rs` explains. Its real poll gets past
-            // that. The same request again would change nothing, so this one asks for the other kind.
-            let is_requested = application.annotations().get(REFRESH).is_some_and(|kind| kind == "normal");
-            let kind = if notice == Notice::Poll && is_requested { "hard" } else { "normal" };
-            merge_if_present(&api, &name, json!({"metadata": {"annotations": {REFRESH: kind}}})).await?;
+            self.refresh_one(target, notice).await?;
         }
         Ok(())
+    }
+
+    pub(super) async fn refresh_one(&self, target: Target, notice: Notice) -> anyhow::Result<()> {
+        let api = match notice {
+            Notice::Webhook => self.applications(target),
+            Notice::Poll => workloads(self.fleet.client(target.cluster), "Application", ARGOCD),
+        };
+        let name = self.application_name(target);
+        let Some(application) = api.get_opt(&name).await? else { return Ok(()) };
+        // Argo CD's controller can miss a request, as the journeys' `stuck_applications.rs` explains. Its real poll gets past
+        // that. The same request again would change nothing, so this one asks for the other kind.
+        let is_requested = application.annotations().get(REFRESH).is_some_and(|kind| kind == "normal");
+        let kind = if notice == Notice::Poll && is_requested { "hard" } else { "normal" };
+        merge_if_present(&api, &name, json!({"metadata": {"annotations": {REFRESH: kind}}})).await.map(drop)
     }
 
     fn api_of(&self, object: &Value) -> Api<DynamicObject> {
