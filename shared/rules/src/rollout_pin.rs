@@ -8,7 +8,6 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use strum::{Display, EnumString};
 use tiphys_model::Object;
 use tiphys_model::argocd::{AHEAD_OF_ROLLOUT, Application, PINNED_BY_DEPENDENCY, WAITING_FOR_DEPENDENCY};
@@ -106,33 +105,38 @@ pub(crate) fn looks_after_following(wanted: &Object, copy: &Object) -> bool {
             || held_spec::has_followed_before_look(copy))
 }
 
-/// Changes a decision that gives a copy a look for commits, so that a sync which waits there still deploys the former spec.
+/// Changes a decision that gives a copy a look for commits, so that its open sync still deploys the former spec.
 ///
-/// A sync under a pin names no sources. Argo CD takes them from the spec when it starts (`newSyncOperationResult`, 3.4 to 3.6), so
+/// A sync under a pin names no sources. Argo CD takes them from the spec at each attempt (`newSyncOperationResult`, 3.4 to 3.6), so
 /// it would deploy the newest commit and edit, which the look is only meant to find.
-pub fn with_waiting_sync_pinned(decision: Decision, existing: Option<&Object>) -> Decision {
+pub fn with_open_sync_pinned(decision: Decision, existing: Option<&Object>) -> Decision {
     match (decision, existing) {
         (Decision::Replace(mut next), Some(copy)) if is_look(&next) && !is_look(copy) => {
-            if let Some(mut sync) = waiting_sync_of_spec(copy).cloned() {
-                Spec::of_application(copy).write_into(&mut sync);
-                next.set_field(field::OPERATION, Some(sync));
-            }
+            pin_open_sync(&mut next, &Spec::of_application(copy));
             Decision::Replace(next)
         }
         (decision, _) => decision,
     }
 }
 
-/// Returns the operation of a copy if Argo CD has yet to start it, and it names nothing to deploy in the place of the spec.
-fn waiting_sync_of_spec(copy: &Object) -> Option<&Value> {
-    let operation = Application::of(copy).operation()?;
+/// Writes a spec into the operation of a copy, unless that names what it deploys.
+fn pin_open_sync(copy: &mut Object, pinned: &Spec) {
+    let Some(operation) = Application::of(copy).operation() else { return };
     let sync = operation.sync();
-    let names_content =
-        sync.sources().iter().len() > 0 || sync.revisions().iter().len() > 0 || sync.has_local_manifests();
-    (!names_content && !operations::is_running(copy)).then(|| operation.json())
+    if sync.sources().iter().len() > 0 || sync.revisions().iter().len() > 0 || sync.has_local_manifests() {
+        return;
+    }
+    let mut operation = operation.json().clone();
+    pinned.write_into(&mut operation);
+    copy.set_field(field::OPERATION, Some(operation));
+    // Argo CD retries a sync from the request in its state.
+    if operations::is_running(copy) {
+        copy.edit_status(|status| pinned.write_into(&mut status[field::OPERATION_STATE][field::OPERATION]));
+    }
 }
 
-fn is_look(application: &Object) -> bool {
+/// Returns true if a copy has its spec only to find new commits, so that nothing may sync it to that spec.
+pub fn is_look(application: &Object) -> bool {
     Pin::of(application).is_some_and(|pin| pin.purpose == Purpose::Look)
 }
 
@@ -199,7 +203,7 @@ impl AgentHold {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -280,26 +284,29 @@ mod tests {
     }
 
     #[test]
-    fn sync_that_waits_during_a_look_deploys_the_pin() {
+    fn sync_that_is_open_during_a_look_deploys_the_pin() {
         let of_pin = json!({"prune": true, "source": source(&commit('1')), "revision": commit('1')});
         let plain = json!({"prune": true});
         let named = json!({"revision": commit('2')});
         for (case, purpose, sync, phase, expected) in [
             ("waiting", "look", &plain, None, &of_pin),
-            ("running", "look", &plain, Some("Running"), &plain),
+            ("to be retried", "look", &plain, Some("Running"), &of_pin),
             ("with its own revision", "look", &named, None, &named),
             ("before another pin", "step", &plain, None, &plain),
         ] {
             let mut copy = application(&commit('1'), "old");
             copy.set_field("operation", Some(json!({"sync": sync})));
-            copy.set_field("status", Some(json!({"operationState": {"phase": phase}})));
+            let state = phase.map(|phase| json!({"phase": phase, "operation": {"sync": sync}}));
+            copy.set_field("status", Some(json!({"operationState": state})));
             let mut next = copy.clone();
             next.set_field("spec", Some(json!({"source": source("main")})));
             next.annotate(annotation::ROLLOUT_PIN, purpose);
 
-            let decision = with_waiting_sync_pinned(Decision::Replace(Box::new(next)), Some(&copy));
+            let decision = with_open_sync_pinned(Decision::Replace(Box::new(next)), Some(&copy));
             let Decision::Replace(written) = decision else { panic!("{case}: nothing is written") };
             assert_eq!(written.data["operation"]["sync"], *expected, "{case}");
+            let retried = Application::of(&written).last_operation().map(|it| &it.json()["sync"]);
+            assert_eq!(retried, phase.map(|_| expected), "{case}");
         }
     }
 

@@ -311,6 +311,7 @@ impl Reconciler {
         if let Decision::Create(copy) = &mut decision
             && let Some(operation) = &self.rules.on_recreate
             && key.kind == Kind::Application
+            && !rollout_pin::is_look(copy)
             && self.mirror.lock().has_had_copy(key)
         {
             copy.set_field(field::OPERATION, Some(operation.clone()));
@@ -341,7 +342,7 @@ impl Reconciler {
         let decision =
             ownership::decide(key.kind, self.rules.scope, existing, wanted.as_ref(), policy, &is_used);
         match self.rules.scope {
-            Scope::Spec => rollout_pin::with_waiting_sync_pinned(decision, existing),
+            Scope::Spec => rollout_pin::with_open_sync_pinned(decision, existing),
             Scope::Status | Scope::Whole => decision,
         }
     }
