@@ -451,11 +451,11 @@ impl<T: Clone> Outbox<T> {
             .is_some_and(|entry| entry.in_flight.is_some() || entry.has_unsent())
     }
 
-    /// True while messages about this target are on their way to the peer. A resource does not count while the start of its operation
+    /// True while messages about this target are on their way to the peer. The start of an operation does not count once it
     /// is being repeated: the peer puts that off until the previous operation has ended, which can take any time.
     pub fn is_delivering(&self, target: &Target) -> bool {
         let is_of_target = |key: &Key| key.target().as_ref() == Some(target);
-        self.entries.iter().any(|(key, entry)| is_of_target(key) && !entry.repeats_operation())
+        self.entries.iter().any(|(key, entry)| is_of_target(key) && !entry.only_repeats_operation())
     }
 
     /// True if the resource is new and, as far as this process knows, the peer has received no message about it. A delete

@@ -87,9 +87,11 @@ impl<T> PendingMessages<T> {
         self.withdraw.is_some() || self.terminate.is_some()
     }
 
-    /// Returns true if the start of an operation is in flight, and the peer has left an earlier attempt unacknowledged.
-    pub(super) fn repeats_operation(&self) -> bool {
-        matches!(self.in_flight, Some(InFlight { item: Item::Operation(_), attempts: 2.., .. }))
+    /// Returns true if the peer has left the start of an operation unacknowledged before, and no state or delete waits behind that.
+    pub(super) fn only_repeats_operation(&self) -> bool {
+        let is_repeated =
+            matches!(self.in_flight, Some(InFlight { item: Item::Operation(_), attempts: 2.., .. }));
+        is_repeated && self.state.is_none() && self.delete.is_none()
     }
 
     pub(super) fn take_ending(&mut self) -> Option<Item<T>> {

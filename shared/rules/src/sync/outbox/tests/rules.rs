@@ -103,6 +103,8 @@ fn only_a_repeated_operation_counts_as_delivered() {
         assert!(outbox.is_delivering(&Target::Application), "{change:?}");
         send(&mut outbox, now + RESEND_FIRST);
         assert_eq!(outbox.is_delivering(&Target::Application), expected, "{change:?}");
+        apply(&mut outbox, &[Update("behind it")]);
+        assert!(outbox.is_delivering(&Target::Application), "{change:?}");
     }
 }
 
