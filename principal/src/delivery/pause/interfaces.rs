@@ -59,7 +59,8 @@ impl PauseWindows for AgentWindows {
     }
 
     fn is_resuming(&self, agent: &Agent) -> bool {
-        agent.state::<Pauses>().releasing().is_some()
+        // Only the principal with the session ends that state.
+        agent.connected_since().is_some() && agent.state::<Pauses>().releasing().is_some()
     }
 
     fn add_to(&self, agent: &Agent, project: &mut Object) {
