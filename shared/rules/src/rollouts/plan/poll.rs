@@ -297,7 +297,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the Applications that have left the rollout with a part of the change. Their clusters' others must not vote for them.
-    pub(super) fn missing_parts(&self, change: &Change) -> BTreeMap<&'a AgentName, &'a str> {
+    fn missing_parts(&self, change: &Change) -> BTreeMap<&'a AgentName, &'a str> {
         let existing = self.unselected.iter().chain(&self.deleting).map(|it| (it.agent, it.key, it.stored));
         let all = existing.chain(self.orphans.iter().map(|it| (it.agent, it.key, it.entry)));
         all.filter(|(.., entry)| entry.next_of(change).is_some_and(|next| next.spec != entry.accepted))
@@ -398,6 +398,22 @@ impl<'a> Planner<'a> {
         (no >= self.max_parallel()).then(|| {
             format!("{} voted no, which is maxParallel{}", counted(no, "cluster"), self.example(poll, counts))
         })
+    }
+
+    /// Returns true if so many clusters have lost a part of the change that it cannot go on. They can never vote yes.
+    pub(super) fn is_incomplete(&self, change: &Change, poll: &Poll) -> bool {
+        let missing = self.missing_parts(change);
+        let mut by_wave = vec![0; poll.tallies.len()];
+        for (cluster, role) in self.clusters.iter().zip(&poll.roles) {
+            if let (Some(wave), Role::Voting(_)) = (cluster.wave, role)
+                && missing.contains_key(cluster.name)
+                && poll.counts(cluster)
+            {
+                by_wave[wave] += 1;
+            }
+        }
+        let lacks_quorum = poll.tallies.iter().zip(&by_wave).any(|(tally, lost)| !tally.tolerates(*lost));
+        lacks_quorum || by_wave.iter().sum::<usize>() >= self.max_parallel()
     }
 
     /// Explains a limit to users, and names a cluster that causes it.

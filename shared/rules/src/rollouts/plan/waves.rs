@@ -41,7 +41,7 @@ pub(super) enum Stuck {
     Unhealthy,
     /// The open wave is paused, which must not freeze the waves before it.
     Paused,
-    /// A cluster cannot vote any more, because one of its Applications has left with a part of the change, as in a rename.
+    /// Too many clusters cannot vote any more, because Applications have left with a part of the change, as in a rename.
     Incomplete,
 }
 
@@ -74,7 +74,7 @@ impl<'a> Planner<'a> {
                 None => {
                     let admission = self.admit(&poll, Some(open));
                     let outlook = self.outlook(&poll, open, wave, proposal, admission.limit);
-                    stuck = self.stuck(change, &outlook, open, &memory.observations);
+                    stuck = self.stuck(change, &poll, &outlook, open, &memory.observations);
                     self.decide(policy, &poll, open, outlook, &mut next);
                     self.give(change, &admission.clusters);
                 }
@@ -208,6 +208,7 @@ impl<'a> Planner<'a> {
     fn stuck(
         &self,
         change: &Change,
+        poll: &Poll,
         outlook: &Outlook,
         open: usize,
         observations: &Observations,
@@ -217,7 +218,7 @@ impl<'a> Planner<'a> {
         let has_unhealthy_canary = self.in_wave(0).flat_map(|cluster| &cluster.held).any(is_unhealthy);
         match outlook {
             Outlook::Limited(Limit::Quorum(0)) if open == 0 && has_unhealthy_canary => Some(Stuck::Unhealthy),
-            Outlook::Limited(_) if self.has_incomplete_voter(change, open) => Some(Stuck::Incomplete),
+            Outlook::Limited(_) if self.is_incomplete(change, poll) => Some(Stuck::Incomplete),
             Outlook::Paused if open > 0 => Some(Stuck::Paused),
             Outlook::Rejected(_)
             | Outlook::Limited(_)
@@ -228,13 +229,6 @@ impl<'a> Planner<'a> {
             | Outlook::Passed
             | Outlook::PassedOver => None,
         }
-    }
-
-    /// Returns true if a cluster of the open wave, or of an earlier one, has lost a part of the change.
-    fn has_incomplete_voter(&self, change: &Change, open: usize) -> bool {
-        let missing = self.missing_parts(change);
-        let mut voters = (0..=open).flat_map(|wave| self.in_wave(wave));
-        voters.any(|cluster| missing.contains_key(cluster.name))
     }
 
     /// Gives the change to the clusters with these indexes.

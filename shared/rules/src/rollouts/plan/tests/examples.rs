@@ -440,6 +440,20 @@ fn change_with_a_deleted_part_waits_for_a_newer_one() {
 }
 
 #[test]
+fn deleted_part_within_the_quorum_replaces_no_change() {
+    let mut fleet = Fleet::new(&[1, 2], &json!({"quorum": 50, "maxParallel": 3}));
+    fleet.sites[1].health = Some("Suspended");
+    fleet.sites[2].health = Some("Suspended");
+    fleet.push(None);
+    fleet.run(ENOUGH);
+    let entry = fleet.entry(1).unwrap().clone();
+    let entries = fleet.stored.records.entries.get_mut(&fleet.sites[1].name).unwrap();
+    Arc::make_mut(entries).insert("edge-1/web".into(), entry);
+    fleet.push(None);
+    assert_eq!(fleet.after(400), (Progressing, vec![1, 1, 1]));
+}
+
+#[test]
 fn another_rollout_takes_over_only_at_a_release() {
     let mut fleet = Fleet::new(&[1, 1], &json!({}));
     let other = Rollout::new("other", fleet.now, &fleet.spec);
