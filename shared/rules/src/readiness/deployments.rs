@@ -76,7 +76,7 @@ pub(crate) fn followed(application: &Object, spec: &Spec) -> Option<Spec> {
     compared_pin(application, spec).or_else(|| last_begun(application, spec))
 }
 
-/// Returns the same as [`followed`], or `None` if that may have a newer commit than Argo CD's last comparison.
+/// Like [`followed`], but ignores a sync that may have a newer commit than Argo CD's last comparison.
 ///
 /// Argo CD requests an automated sync before it writes the comparison that has led to it (`processAppRefreshQueueItem`, 3.4 to 3.6).
 pub(crate) fn followed_before_comparison(application: &Object, spec: &Spec) -> Option<Spec> {

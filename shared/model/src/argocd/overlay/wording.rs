@@ -33,7 +33,7 @@ pub(super) const ONLY_RESULT: &str = " (the cluster has no other result)";
 pub const SUPERSEDED: &str =
     "this sync was not started, because it would undo the sync that the cluster began";
 /// Ends the message of a sync that an agent has failed without starting it, unless that result replaces a real failure.
-pub const NO_EARLIER_FAILURE: &str = " (the sync before it has not failed)";
+pub const NO_EARLIER_FAILURE: &str = ". The sync before it has not failed";
 
 /// Returns the message about an owed refresh. `is_unknown` tells that the sync status is shown as `Unknown`.
 pub(super) fn owed_refresh(refresh: Refresh, is_unknown: bool) -> String {
