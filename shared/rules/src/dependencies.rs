@@ -387,6 +387,9 @@ impl Order {
                 memory.observed = copy.map(|copy| SinceSync::after_restart(copy, pass.clock.now));
             }
             let standing = Standing::new(key, wanted, copy, step, &mut memory.observed, &mut pass.clock);
+            if standing.needs_refresh {
+                pass.plan.refreshes.insert(key.clone());
+            }
             pass.standings.insert(key, standing);
         }
 

@@ -17,8 +17,8 @@ use tiphys_model::text::{is_treacherous, with_cause};
 use crate::pinning::{Digest, Revisions, SourcesFingerprint, Spec};
 use crate::sync::operations::waiting;
 
-/// How long the health of an Application that stays out of sync after a successful sync must be the same before it counts. Argo
-/// CD's times have whole seconds, so its health may be from before the end of the sync.
+/// How long the status of an Application that stays out of sync after a successful sync must be the same before it counts. Argo
+/// CD may not have seen the synced resources yet.
 const AMBIGUOUS_FOR: SignedDuration = SignedDuration::from_secs(5);
 
 /// A sync that is retried without a limit has failed after as many retries as Argo CD makes by default.
@@ -134,11 +134,13 @@ pub struct Assessment {
     /// True if the Application is Synced at the spec. It can be ready without that, because some Applications stay OutOfSync
     /// after each successful sync. One that has been Synced before has drifted instead, which only its observer can know.
     pub is_synced: bool,
+    /// True if only another comparison can tell the readiness, and Argo CD may make none before its next poll.
+    pub needs_comparison: bool,
 }
 
 impl Assessment {
     pub(crate) fn new(readiness: Readiness, reason: impl Into<String>) -> Self {
-        Self { readiness, reason: reason.into(), is_synced: false }
+        Self { readiness, reason: reason.into(), is_synced: false, needs_comparison: false }
     }
 }
 
@@ -324,6 +326,13 @@ impl Status {
             };
             return pending(reason);
         }
+        // Times have whole seconds, so this may be the comparison that has started the sync, with the health of the version before.
+        if !is_synced && sync_of_spec.is_some_and(|operation| self.reconciled == operation.finished) {
+            return Assessment {
+                needs_comparison: true,
+                ..pending("Argo CD has yet to compare it after its sync")
+            };
+        }
 
         let assessment = match &self.health {
             Some(HealthStatus::Healthy) => Assessment::new(Readiness::Ready, ""),
@@ -494,7 +503,7 @@ mod tests {
     fn application(sync: &str, health: &str, phase: &str, synced: &str) -> Object {
         let status = json!({
             "sync": {"status": sync, "revision": NEW, "comparedTo": {"source": source(NEW)}},
-            "health": {"status": health}, "reconciledAt": "2026-01-01T00:00:09Z",
+            "health": {"status": health}, "reconciledAt": "2026-01-01T00:00:10Z",
             "operationState": {
                 "phase": phase, "message": "hook\nfailed", "startedAt": "t0", "finishedAt": "2026-01-01T00:00:09Z",
                 "syncResult": {"revision": synced, "source": source("main")},
@@ -553,11 +562,26 @@ mod tests {
 
     #[test]
     fn health_from_before_the_end_of_the_sync_waits() {
-        let mut early = application("OutOfSync", "Healthy", "Succeeded", NEW);
-        early.edit_status(|status| status["reconciledAt"] = json!("2026-01-01T00:00:08Z"));
+        // The sync has ended in second 9.
+        for (sync, compared_in, expected) in [
+            ("OutOfSync", "08", (Pending, false)),
+            ("OutOfSync", "09", (Pending, true)),
+            ("OutOfSync", "10", (Ready, false)),
+            ("Synced", "09", (Ready, false)),
+        ] {
+            let mut application = application(sync, "Healthy", "Succeeded", NEW);
+            let compared_at = format!("2026-01-01T00:00:{compared_in}Z");
+            application.edit_status(|status| status["reconciledAt"] = json!(compared_at));
+            let assessment = Status::of(&application).assess(&spec(NEW), None);
+            assert_eq!(
+                (assessment.readiness, assessment.needs_comparison),
+                expected,
+                "{sync} in {compared_in}"
+            );
+        }
         let mut open = application("Synced", "Healthy", "Succeeded", NEW);
         open.set_field("operation", Some(json!({"sync": {}})));
-        assert_eq!([early, open].map(|it| readiness(&it)), [Pending; 2]);
+        assert_eq!(readiness(&open), Pending);
     }
 
     #[test]

@@ -51,7 +51,7 @@ impl Writer<'_> {
                     Action::Sync(_) => {
                         tracing::info!(%key, "a rollout syncs an Application whose last sync has failed");
                     }
-                    Action::Refresh(_) => tracing::debug!(%key, "a rollout refreshes its scout"),
+                    Action::Refresh(_) => tracing::debug!(%key, "a rollout refreshes an Application"),
                 },
                 Err(error) => {
                     tracing::warn!(%key, %error, "a rollout cannot make its request to Argo CD; retrying");

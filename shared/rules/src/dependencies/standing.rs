@@ -55,6 +55,8 @@ pub(super) struct Standing {
     pub(super) behind: Option<Wait>,
     /// True if its copy follows a branch, so that a refresh can find a commit.
     pub(super) floats: bool,
+    /// True if its readiness is known only after a refresh, which nobody has requested yet.
+    pub(super) needs_refresh: bool,
     /// When its copy was created, or `None` if it has none yet.
     pub(super) created: Option<Timestamp>,
     /// The name of the rollout that holds it.
@@ -82,6 +84,7 @@ impl Standing {
 
         let mut revisions = Revisions::new();
         let mut is_refreshing = false;
+        let mut needs_refresh = false;
         let unready = match copy {
             _ if !step.is_current => Some(behind.clone().unwrap_or(Wait::Moment)),
             None => Some(Wait::for_application(key, "has not been created on the cluster")),
@@ -92,7 +95,10 @@ impl Standing {
                 let compared = status.revisions_of(&deployed);
                 revisions = compared.and_then(|compared| wanted.resolve(compared)).unwrap_or_default();
                 is_refreshing = status.is_refreshing;
-                obstacle(key, copy, &status, &deployed, observed, clock)
+                let unready = obstacle(key, copy, &status, &deployed, observed, clock);
+                let due_at = observed.as_ref().and_then(|observed| observed.evidence.refresh_due_at());
+                needs_refresh = !is_refreshing && due_at.is_some_and(|due_at| !clock.awaits(due_at));
+                unready
             }
         };
         let reasons = [
@@ -111,6 +117,7 @@ impl Standing {
             unsettled: reasons.into_iter().flatten().next(),
             behind,
             floats: copy.is_some() && step.before.floats(),
+            needs_refresh,
             created: copy.and_then(|copy| copy.metadata.creation_timestamp.as_ref()).map(|time| time.0),
             rollout: rollout_of(original),
         }
@@ -159,6 +166,7 @@ fn obstacle(
     let state = match evidence.readiness() {
         Readiness::Ready => return clock.awaits(clock.now + evidence.uncertain_for()).then_some(Wait::Moment),
         Readiness::Drifted => "has drifted from Git: sync it, or add the difference to its ignoreDifferences".to_owned(),
+        Readiness::Pending if evidence.refresh_due_at().is_some() => "is not compared with its last sync yet".to_owned(),
         Readiness::Pending if application.health_status() == Some(HealthStatus::Suspended) => {
             format!("is {}", HealthStatus::Suspended)
         }

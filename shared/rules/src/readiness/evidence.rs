@@ -111,6 +111,11 @@ impl Evidence {
         min_age.saturating_sub(self.assessed.duration_since(self.since))
     }
 
+    /// Returns from when on the Application has to be refreshed, unless Argo CD compares it by itself until then.
+    pub(crate) fn refresh_due_at(&self) -> Option<Timestamp> {
+        self.last.needs_comparison.then(|| self.since + AMBIGUOUS_FOR)
+    }
+
     /// Adds the present assessment of an Application whose cluster is online.
     pub(crate) fn add(
         &mut self,
@@ -201,7 +206,7 @@ impl Evidence {
             self.known = next.readiness;
             self.known_for = SignedDuration::ZERO;
         }
-        if next.readiness != self.last.readiness {
+        if next.readiness != self.last.readiness || next.needs_comparison != self.last.needs_comparison {
             self.since = now;
         }
         self.last = next;

@@ -225,7 +225,7 @@ pub struct Request {
 pub enum Action {
     Sync(Spec),
     Terminate,
-    /// The scout has to look for commits after this time.
+    /// Argo CD has to compare the Application after this time, as for a scout that looks for commits.
     Refresh(Timestamp),
 }
 

@@ -243,23 +243,46 @@ fn dependent_in_another_repository_is_not_pinned() {
     assert!(cluster.runs("web").is_some() && !held_spec::is_held(cluster.copy("web")));
 }
 
-#[test]
-fn dependency_that_stays_out_of_sync_counts_after_a_while() {
+/// Returns a pair whose db is OutOfSync and Healthy, this many seconds after a successful sync of the next commit.
+fn out_of_sync_after_sync(seconds: i64) -> Cluster {
     let mut cluster = Cluster::running(&PAIR);
-    cluster.release(&[]);
+    cluster.push(&[]);
+    cluster.refresh("db");
     cluster.reconcile("db");
+    let finished_at = cluster.now - SignedDuration::from_secs(seconds);
     let ended =
-        json!({"phase": "Succeeded", "finishedAt": cluster.now, "syncResult": {"revision": commit(1)}});
+        json!({"phase": "Succeeded", "finishedAt": finished_at, "syncResult": {"revision": commit(1)}});
     cluster.copies.get_mut(&key("db")).unwrap().edit_status(|status| {
         status["sync"]["status"] = json!("OutOfSync");
         status["health"]["status"] = json!("Healthy");
         status["operationState"] = ended;
     });
+    cluster
+}
+
+#[test]
+fn dependency_that_stays_out_of_sync_counts_after_a_while() {
+    let mut cluster = out_of_sync_after_sync(1);
     let next = cluster.plan().unwrap();
     assert!(cluster.marked.is_empty());
     cluster.now = next;
     cluster.plan();
     cluster.flush();
+    assert_eq!(cluster.target("web"), commit(1));
+}
+
+#[test]
+fn dependency_compared_as_its_sync_ended_is_refreshed() {
+    let mut cluster = out_of_sync_after_sync(0);
+    let writes = cluster.writes;
+    cluster.plan();
+    assert_eq!(cluster.writes, writes);
+    cluster.wait(5);
+    cluster.plan();
+    cluster.flush();
+    assert_eq!(cluster.writes, writes + 1);
+    assert_eq!(cluster.target("web"), commit(0));
+    cluster.run(ENOUGH);
     assert_eq!(cluster.target("web"), commit(1));
 }
 

@@ -39,6 +39,7 @@ fn db(target: &str, number: u32) -> Standing {
         branches: wanted.branches().flatten().collect(),
         revisions: wanted.resolve(&[commit(number)]).unwrap(),
         floats: wanted.floats(),
+        needs_refresh: false,
         wanted,
         unready: None,
         unsettled: None,

@@ -1,4 +1,4 @@
-//! Finds the syncs that Argo CD would not start or stop by itself.
+//! Finds the syncs and comparisons that Argo CD would not start or stop by itself.
 
 use std::sync::Arc;
 
@@ -18,14 +18,18 @@ impl<'a> Planner<'a> {
         let request_for = |held| {
             self.termination(held)
                 .or_else(|| self.new_sync(held, observations))
-                .or_else(|| self.refresh(held))
+                .or_else(|| self.refresh(held, observations))
         };
         all.filter_map(request_for).collect()
     }
 
-    fn refresh(&self, held: &Held<'a>) -> Option<Request> {
-        let after = self.refresh_after?;
-        (held.stored.at != At::Pinned).then(|| request(held, "", Action::Refresh(after)))
+    /// Refreshes a scout that has to look for commits, and any Application whose vote needs another comparison.
+    fn refresh(&self, held: &Held<'a>, observations: &Observations) -> Option<Request> {
+        let after = match self.refresh_after {
+            Some(after) if held.stored.at != At::Pinned => after,
+            Some(_) | None => observations.of(held)?.refresh_due_at().filter(|due_at| *due_at <= self.now)?,
+        };
+        Some(request(held, "", Action::Refresh(after)))
     }
 
     /// Terminates a sync of another spec if the cluster must not wait for it. The sync of a rejected change may wait for health,

@@ -140,6 +140,33 @@ fn sync_ahead_of_its_comparison_outlasts_the_first_pin() {
 }
 
 #[test]
+fn health_from_the_second_of_the_sync_is_refreshed() {
+    let mut fleet = Fleet::new(&[2, 1], &json!({"quorum": 100}));
+    fleet.sites[1].health = Some("Suspended");
+    fleet.push(None);
+    fleet.run(ENOUGH);
+    let mut original = fleet.original(1).unwrap();
+    original.edit_status(|status| {
+        let result = json!({"revision": commit(1)});
+        status["operationState"] =
+            json!({"phase": "Succeeded", "finishedAt": status["reconciledAt"], "syncResult": result});
+        status["sync"]["status"] = json!("OutOfSync");
+        status["health"]["status"] = json!("Healthy");
+    });
+    fleet.store(1, original);
+
+    let mut memory = Memory::default();
+    let mut refreshes_after = |seconds| {
+        fleet.wait(seconds);
+        let requests = fleet.plan_from(&fleet.stored, &mut memory).unwrap().requests;
+        let refreshes = requests.iter().filter(|it| matches!(it.action, Action::Refresh(_)));
+        refreshes.map(|it| key_of(&it.application.object)).collect::<Vec<_>>()
+    };
+    assert!(refreshes_after(0).is_empty());
+    assert_eq!(refreshes_after(5), ["edge-1/shop"]);
+}
+
+#[test]
 fn pods_that_start_while_the_pin_arrives_have_to_settle() {
     let mut fleet = Fleet::pair();
     fleet.push(None);
