@@ -272,6 +272,7 @@ impl Order {
             self.forget_needless_assumptions(&pass);
             self.is_planned = true;
         }
+        pass.refresh_awaited();
         self.show_waits(is_paused, &mut pass);
         self.report_kept_deployments(&mut pass);
         Plan { next: pass.clock.next, ..pass.plan }
@@ -279,8 +280,7 @@ impl Order {
 
     /// Drops the evidence that the first plan has assumed, unless a dependent waits. Some Applications are never Synced.
     fn forget_needless_assumptions(&mut self, pass: &Pass<'_>) {
-        let awaited: BTreeSet<&ResourceKey> =
-            pass.waits.keys().flat_map(|key| pass.graph.above(key)).collect();
+        let awaited = pass.awaited();
         for (key, dependency) in &mut self.dependencies {
             let copy = pass.graph.get(key).and_then(|node| node.copy.as_deref());
             let is_synced =
@@ -387,9 +387,6 @@ impl Order {
                 memory.observed = copy.map(|copy| SinceSync::after_restart(copy, pass.clock.now));
             }
             let standing = Standing::new(key, wanted, copy, step, &mut memory.observed, &mut pass.clock);
-            if standing.needs_refresh {
-                pass.plan.refreshes.insert(key.clone());
-            }
             pass.standings.insert(key, standing);
         }
 
@@ -429,6 +426,25 @@ struct Pass<'a> {
     standings: BTreeMap<&'a ResourceKey, Standing>,
     waits: BTreeMap<&'a ResourceKey, Wait>,
     plan: Plan,
+}
+
+impl<'a> Pass<'a> {
+    /// Returns the direct and indirect dependencies of the Applications that wait.
+    fn awaited(&self) -> BTreeSet<&'a ResourceKey> {
+        self.waits.keys().flat_map(|key| self.graph.above(key)).collect()
+    }
+
+    /// Refreshes the dependencies whose readiness is not known without that, if anything waits for them.
+    fn refresh_awaited(&mut self) {
+        if !self.standings.values().any(|standing| standing.needs_refresh) {
+            return;
+        }
+        for key in self.awaited() {
+            if self.standings.get(key).is_some_and(|standing| standing.needs_refresh) {
+                self.plan.refreshes.insert(key.clone());
+            }
+        }
+    }
 }
 
 /// Builds a condition. It has no time, so it is the same after a restart.

@@ -420,7 +420,8 @@ impl Dependent {
         }
         let status = Status::of(copy);
         // A sync that is under way may deploy a newer commit than that of the status.
-        if status.assess(&self.given, None).readiness != Readiness::Pending
+        let assessment = status.assess(&self.given, None);
+        if (assessment.readiness != Readiness::Pending || assessment.needs_comparison)
             && let Some(revisions) = status.revisions_of(&self.given).and_then(|it| self.given.resolve(it))
         {
             self.give_pin_in_place(self.pin(&self.given, &revisions));

@@ -19,6 +19,9 @@ const SETTLING_TIME: SignedDuration = SignedDuration::from_secs(10);
 /// `Degraded` is a no after the soak time, but after this time at the latest. An autoscaler is `Degraded` until new pods have
 /// metrics.
 const MAX_DEGRADED_FOR: SignedDuration = SignedDuration::from_mins(1);
+/// A status from the second in which a sync has ended is refreshed after this time. Argo CD has usually replaced it by then, and the
+/// refresh falls into a later second.
+const REFRESH_DELAY: SignedDuration = SignedDuration::from_secs(2);
 /// Manifests that cannot be rendered are a no after this time. A short outage of Git must not reject a change.
 const UNRENDERED_FOR: SignedDuration = SignedDuration::from_mins(5);
 
@@ -72,7 +75,7 @@ pub(crate) struct Evidence {
     /// True if the Application has been Synced at the spec.
     pub(crate) was_synced: bool,
     /// True if the Application has been ready at the spec.
-    was_ready: bool,
+    pub(crate) was_ready: bool,
     /// True if the Application was healthy when its cluster was last online.
     pub(crate) was_left_healthy: bool,
     /// The time for which the Application has been seen running since it was first ready, or last `Degraded`.
@@ -113,7 +116,7 @@ impl Evidence {
 
     /// Returns from when on the Application has to be refreshed, unless Argo CD compares it by itself until then.
     pub(crate) fn refresh_due_at(&self) -> Option<Timestamp> {
-        self.last.needs_comparison.then(|| self.since + AMBIGUOUS_FOR)
+        self.last.needs_comparison.then(|| self.since + REFRESH_DELAY)
     }
 
     /// Adds the present assessment of an Application whose cluster is online.

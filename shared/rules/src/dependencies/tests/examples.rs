@@ -277,13 +277,29 @@ fn dependency_compared_as_its_sync_ended_is_refreshed() {
     let writes = cluster.writes;
     cluster.plan();
     assert_eq!(cluster.writes, writes);
-    cluster.wait(5);
+    cluster.wait(2);
     cluster.plan();
     cluster.flush();
     assert_eq!(cluster.writes, writes + 1);
     assert_eq!(cluster.target("web"), commit(0));
     cluster.run(ENOUGH);
     assert_eq!(cluster.target("web"), commit(1));
+}
+
+#[test]
+fn dependency_that_nothing_waits_for_is_not_refreshed() {
+    let mut cluster = Cluster::running(&PAIR);
+    cluster.copies.get_mut(&key("db")).unwrap().edit_status(|status| {
+        let result = json!({"revision": commit(0)});
+        status["operationState"] =
+            json!({"phase": "Succeeded", "finishedAt": status["reconciledAt"], "syncResult": result});
+        status["sync"]["status"] = json!("OutOfSync");
+    });
+    let writes = cluster.writes;
+    cluster.plan();
+    cluster.wait(10);
+    cluster.plan();
+    assert_eq!(cluster.writes, writes);
 }
 
 #[test]

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use jiff::Timestamp;
+
 use super::members::Held;
 use super::poll::Observations;
 use super::{Action, Application, Planner, Request};
@@ -27,9 +29,19 @@ impl<'a> Planner<'a> {
     fn refresh(&self, held: &Held<'a>, observations: &Observations) -> Option<Request> {
         let after = match self.refresh_after {
             Some(after) if held.stored.at != At::Pinned => after,
-            Some(_) | None => observations.of(held)?.refresh_due_at().filter(|due_at| *due_at <= self.now)?,
+            Some(_) | None => self.overdue_comparison(held, observations)?,
         };
         Some(request(held, "", Action::Refresh(after)))
+    }
+
+    /// Returns since when a vote has lacked a comparison, if anybody waits for it. A self-heal at rest needs no refresh.
+    fn overdue_comparison(&self, held: &Held<'a>, observations: &Observations) -> Option<Timestamp> {
+        let evidence = observations.of(held)?;
+        let due_at = evidence.refresh_due_at().filter(|due_at| *due_at <= self.now)?;
+        let is_awaited = !evidence.was_ready
+            || self.phase() == Some(Phase::Open)
+            || self.held().any(|held| held.entry.late.is_some());
+        is_awaited.then_some(due_at)
     }
 
     /// Terminates a sync of another spec if the cluster must not wait for it. The sync of a rejected change may wait for health,

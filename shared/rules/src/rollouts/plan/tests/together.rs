@@ -163,7 +163,7 @@ fn health_from_the_second_of_the_sync_is_refreshed() {
         refreshes.map(|it| key_of(&it.application.object)).collect::<Vec<_>>()
     };
     assert!(refreshes_after(0).is_empty());
-    assert_eq!(refreshes_after(5), ["edge-1/shop"]);
+    assert_eq!(refreshes_after(2), ["edge-1/shop"]);
 }
 
 #[test]
