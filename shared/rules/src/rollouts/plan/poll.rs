@@ -400,13 +400,14 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Returns true if so many clusters have lost a part of the change that it cannot go on. They can never vote yes.
+    /// Returns true if the change cannot go on, because too many clusters have lost a part of it or have voted no. The no votes
+    /// alone would have rejected it.
     pub(super) fn is_incomplete(&self, change: &Change, poll: &Poll) -> bool {
         let missing = self.missing_parts(change);
         let mut by_wave = vec![0; poll.tallies.len()];
         for (cluster, role) in self.clusters.iter().zip(&poll.roles) {
-            if let (Some(wave), Role::Voting(_)) = (cluster.wave, role)
-                && missing.contains_key(cluster.name)
+            if let (Some(wave), Role::Voting(verdict)) = (cluster.wave, role)
+                && (missing.contains_key(cluster.name) || verdict.standing == Standing::Failed)
                 && poll.counts(cluster)
             {
                 by_wave[wave] += 1;

@@ -440,7 +440,7 @@ fn change_with_a_deleted_part_waits_for_a_newer_one() {
 }
 
 #[test]
-fn deleted_part_within_the_quorum_replaces_no_change() {
+fn deleted_part_ends_a_change_only_beyond_the_quorum() {
     let mut fleet = Fleet::new(&[1, 2], &json!({"quorum": 50, "maxParallel": 3}));
     fleet.sites[1].health = Some("Suspended");
     fleet.sites[2].health = Some("Suspended");
@@ -451,6 +451,9 @@ fn deleted_part_within_the_quorum_replaces_no_change() {
     Arc::make_mut(entries).insert("edge-1/web".into(), entry);
     fleet.push(None);
     assert_eq!(fleet.after(400), (Progressing, vec![1, 1, 1]));
+
+    fleet.sites[2].health = Some("Degraded");
+    assert_eq!(fleet.after(ENOUGH).1, [2, 2, 2]);
 }
 
 #[test]
