@@ -104,7 +104,7 @@ const AT_FIRST_SITE: Lines = &[
     (
         "tiphys agent run --agent-context spare --agent-mode managed --creds mtls:any --server-address 127.0.0.1 \
          --server-port ${PRINCIPAL#*:} --redis-addr none --metrics-port 0 --healthz-port 0 >/dev/null &
-         trap 'kill $!' EXIT; until tiphys status | grep '^edge-1  *connected'; do sleep 0.2; done",
+         trap 'kill $!' EXIT; until tiphys status | grep '^edge-1  *connected  *[a-z]'; do sleep 0.2; done",
         "managed",
     ),
     (
