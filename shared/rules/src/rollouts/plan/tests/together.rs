@@ -134,6 +134,9 @@ fn sync_ahead_of_its_comparison_outlasts_the_first_pin() {
         fleet.stored.records.states.clear();
         fleet.pass(usize::MAX);
         fleet.sync_ahead_of_status(has_started);
+        // The pin arrives before the cluster becomes the scout.
+        fleet.deliver(0);
+        fleet.reconcile(0);
         assert_eq!(fleet.after(2 * ENOUGH), (Stage::Accepted, vec![1, 1]));
         assert_eq!(fleet.sites[0].deployed, [0, 1], "started: {has_started}");
     }
