@@ -367,7 +367,10 @@ fn lack_of_revisions(held: &Held<'_>, why: &str) -> String {
 /// Returns true for a dependent, unless it is seen to follow its branches by itself.
 fn is_led_by_agent(held: &Held<'_>) -> bool {
     let application = held.application;
-    let follows_by_itself = held.stored.at == At::Scout && application.status.is_about(&application.original);
+    // A new dependent is compared with its branches while it waits, but has no automated sync.
+    let follows_by_itself = held.stored.at == At::Scout
+        && application.status.is_about(&application.original)
+        && application.agent_hold.wait.is_none();
     is_dependent(&application.object) && application.original.is_automated() && !follows_by_itself
 }
 
