@@ -37,7 +37,7 @@ pub(crate) fn overlay(
             return plan;
         }
         unknown::take_report(&mut plan, stored, report, facts);
-        sync::take_report(&mut plan, stored, report, now);
+        sync::take_report(&mut plan, stored, report, facts, now);
     } else {
         unknown::show_outage(&mut plan, stored, facts, now);
         unknown::answer_refresh(&mut plan, stored, facts, now);

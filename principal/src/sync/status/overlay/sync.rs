@@ -94,6 +94,17 @@ pub(crate) fn is_needless(stored: &Object, recent_return: Option<ReturnedAs>) ->
     recent_return.is_some() && waiting::unstarted(stored).is_some_and(Operation::is_progressive_sync)
 }
 
+/// Returns true if an Application's request is withheld until a rollout releases an edit. It is never shown as queued, because that
+/// would cover the cluster's last operation, which the rollout has to judge before it can begin its next change.
+fn is_withheld_under_rollout(stored: &Object, facts: &Facts) -> bool {
+    facts.delivery.is_pinned_by_rollout && waiting::is_provoked(stored)
+}
+
+/// Returns true if a sync that is shown as queued has been withheld under a rollout since. Only a report brings back what it covers.
+pub(super) fn blinds_rollout(overlay: &Overlay, stored: &Object, facts: &Facts) -> bool {
+    queued(overlay).is_some() && is_withheld_under_rollout(stored, facts)
+}
+
 /// Keeps a queued sync in line with the field `operation`, which may have got its ID, or may have been replaced by another request.
 pub(super) fn follow_request(plan: &mut StatusPlan, stored: &Object) {
     let Some(LocalSync::Queued(queued)) = &mut plan.overlay.sync else { return };
@@ -239,6 +250,9 @@ impl WaitingSync<'_> {
             plan.look_again_at(after(self.now, REASON_INTERVAL));
             return None;
         }
+        if is_withheld_under_rollout(self.stored, facts) {
+            return None;
+        }
         if let Some(pause) = facts.holds.pauses.first() {
             return Some(hold_reasons::pause(pause));
         }
@@ -301,7 +315,13 @@ fn has_taken(copy: &Object, operation: &Value) -> bool {
 }
 
 /// Ends the display of a queued or failed sync if a report has something newer to show.
-pub(super) fn take_report(plan: &mut StatusPlan, stored: &Object, report: Report<'_>, now: Timestamp) {
+pub(super) fn take_report(
+    plan: &mut StatusPlan,
+    stored: &Object,
+    report: Report<'_>,
+    facts: &Facts,
+    now: Timestamp,
+) {
     let copy = Application::of(report.copy);
     let waits_on_cluster = |operation: &Value| {
         !operations::is_running(report.copy)
@@ -313,6 +333,7 @@ pub(super) fn take_report(plan: &mut StatusPlan, stored: &Object, report: Report
     };
     let stays = match &mut plan.overlay.sync {
         None => return,
+        Some(LocalSync::Queued(_)) if is_withheld_under_rollout(stored, facts) => false,
         Some(LocalSync::Queued(queued)) if has_started(&queued.operation) => false,
         Some(LocalSync::Queued(queued)) if has_taken(report.copy, &queued.operation) => {
             waits_on_cluster(&queued.operation)

@@ -235,6 +235,33 @@ fn withheld_sync_keeps_no_scout_from_looking_and_proves_nothing() {
 }
 
 #[test]
+fn withheld_sync_hides_no_result_from_a_rollout() {
+    let pinned = Spec::of_application(&Stored::step(&synced()).0);
+    let mut by_rollout = connected();
+    by_rollout.delivery.is_pinned_by_rollout = true;
+    by_rollout.holds.rollout = Some(RolloutWait { reason: "rollout shop".to_owned(), has_new_branch: false });
+
+    for (phase, expected) in [("Succeeded", Readiness::Ready), ("Failed", Readiness::SyncFailed)] {
+        let mut report = synced();
+        report["operationState"] = json!({"phase": phase, "syncResult": {"revision": "a1"}});
+
+        // A pause from before the rollout shows the request as queued.
+        for (first, is_covered) in [(&by_rollout, false), (&paused(), true)] {
+            let mut step = Stored::step(&report).edited();
+            step.visit(first, 0);
+            step.0.set_field("operation", Some(by_set()));
+            step.visit(first, 1);
+            assert_eq!(step.visit(&by_rollout, 2).needs_report, is_covered);
+
+            step.report(&report, &by_rollout, 3);
+            assert!(!step.visit(&by_rollout, 600).needs_report);
+            assert!(waiting::is_provoked(&step.0));
+            assert_eq!(Status::of(&step.0).assess(&pinned, None).readiness, expected);
+        }
+    }
+}
+
+#[test]
 fn rolled_back_step_keeps_its_revision_in_an_outage() {
     for (sync, revision) in [("OutOfSync", "a1"), ("Synced", "-")] {
         let report = status(sync, "a1", "old");

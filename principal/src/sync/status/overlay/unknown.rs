@@ -117,7 +117,10 @@ pub(super) fn ask_cluster(plan: &mut StatusPlan, stored: &Object, facts: &Facts,
     let owed = if Application::of(stored).skips_reconcile() { None } else { plan.overlay.owed_refresh };
     let is_failure_old =
         sync::failure_shown_until(&plan.overlay).is_some_and(|end| !plan.wait_until(end, now));
-    let needs_report = is_failure_old || plan.overlay.outage().is_some() || owed != plan.overlay.owed_refresh;
+    let needs_report = is_failure_old
+        || sync::blinds_rollout(&plan.overlay, stored, facts)
+        || plan.overlay.outage().is_some()
+        || owed != plan.overlay.owed_refresh;
     let refresh = match owed {
         Some(owed) => Some(owed.kind),
         None => (needs_report && !can_be_asked).then_some(Refresh::Normal),
