@@ -54,7 +54,7 @@ pub fn of_next_commit(original: &Object, entry: &Entry, report: &Report) -> Opti
     } else if !report.blocked.is_empty() {
         "blocks a newer commit after a user's rejection".to_owned()
     } else if report.state == Stage::Progressing {
-        return None;
+        format!("finishes change {} before it takes a newer commit", report.change.as_ref()?.number)
     } else {
         format!("has yet to begin its next change: {}", report.waiting_for.as_ref()?)
     };

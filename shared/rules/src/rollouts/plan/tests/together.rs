@@ -415,7 +415,7 @@ fn pinned_application_says_why_no_commit_can_arrive() {
     fleet.sites[0].agent.is_paused = false;
     fleet.sites[0].health = Some("Progressing");
     fleet.push(None);
-    assert_eq!(reason(&mut fleet), "");
+    assert!(reason(&mut fleet).contains("finishes change 1 before"));
     fleet.command(&rollback()).unwrap();
     fleet.sites[0].health = None;
     fleet.push(None);
