@@ -8,7 +8,7 @@ use tiphys_model::Object;
 use tiphys_model::argocd::overlay::{
     EndedSync, Failure, FailureKind, LocalSync, Overlay, QueuedSync, Reported, shows_queued_sync, split,
 };
-use tiphys_model::argocd::{Application, Operation, label};
+use tiphys_model::argocd::{Application, Operation, OperationPhase, label};
 use tiphys_rules::hold_reasons;
 use tiphys_rules::sync::operations::{self, id_of, waiting};
 
@@ -65,7 +65,7 @@ fn failed(overlay: &Overlay) -> Option<&EndedSync> {
 fn end_of_queued(stored: &Object, queued: &QueuedSync, now: Timestamp) -> Option<Failure> {
     let request = Application::of(stored).operation();
     if queued.is_terminating || request.is_none() {
-        return Some(Failure { kind: FailureKind::Terminated, detail: String::new() });
+        return Some(terminated());
     }
     let until = queued.until.filter(|until| *until <= now)?;
     is_shown_as(request?, queued).then(|| expired(until))
@@ -77,6 +77,10 @@ fn is_shown_as(request: Operation<'_>, queued: &QueuedSync) -> bool {
         (Some(one), Some(other)) => one == other,
         (None, _) | (_, None) => operations::is_same(request.json(), &queued.operation),
     }
+}
+
+fn terminated() -> Failure {
+    Failure { kind: FailureKind::Terminated, detail: String::new() }
 }
 
 fn expired(until: Timestamp) -> Failure {
@@ -105,6 +109,18 @@ pub(super) fn blinds_rollout(overlay: &Overlay, stored: &Object, facts: &Facts) 
     queued(overlay).is_some() && is_withheld_under_rollout(stored, facts)
 }
 
+/// Returns the request that is withheld under a rollout, if a user has terminated it. It has no state, so Argo CD's server has
+/// marked the one of the last operation, which has ended.
+fn terminated_withheld<'a>(stored: &'a Object, facts: &Facts) -> Option<Operation<'a>> {
+    let application = Application::of(stored);
+    let status = application.status();
+    let last = status.operation_state()?;
+    let is_marked = last.phase() == Some(OperationPhase::Terminating) && last.finished_at().is_some();
+    // A sync that waits for its retry has the time of an end, too. Unlike a withheld request, it has an ID.
+    let request = application.operation().filter(|request| id_of(request.json()).is_none())?;
+    (is_marked && is_withheld_under_rollout(stored, facts)).then_some(request)
+}
+
 /// Keeps a queued sync in line with the field `operation`, which may have got its ID, or may have been replaced by another request.
 pub(super) fn follow_request(plan: &mut StatusPlan, stored: &Object) {
     let Some(LocalSync::Queued(queued)) = &mut plan.overlay.sync else { return };
@@ -126,6 +142,10 @@ pub(super) fn answer(plan: &mut StatusPlan, stored: &Object, facts: &Facts, now:
             failure.detail.push_str(NO_WITHDRAWAL);
         }
         end(plan, &shown.operation, failure, now);
+        return;
+    }
+    if let Some(request) = terminated_withheld(stored, facts) {
+        end(plan, request.json(), terminated(), now);
         return;
     }
     if plan.request == SyncRequest::Remove {

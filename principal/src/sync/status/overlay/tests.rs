@@ -62,6 +62,13 @@ fn paused() -> Facts {
     facts
 }
 
+fn held_by_rollout() -> Facts {
+    let mut facts = connected();
+    facts.delivery.is_pinned_by_rollout = true;
+    facts.holds.rollout = Some(RolloutWait { reason: "rollout shop".to_owned(), has_new_branch: false });
+    facts
+}
+
 fn offline() -> Facts {
     let outage = OutageFacts {
         kind: OutageKind::Unreachable,
@@ -149,12 +156,10 @@ impl Stored {
 
 #[test]
 fn held_edit_is_out_of_sync_whatever_the_cause() {
-    let mut by_rollout = connected();
-    by_rollout.holds.rollout = Some(RolloutWait { reason: "rollout shop".to_owned(), has_new_branch: false });
     let mut dependent = sending();
     dependent.delivery.follows_dependencies = true;
     for (facts, reason) in
-        [(paused(), "paused"), (by_rollout, "rollout"), (dependent, "about to"), (far(), "about to")]
+        [(paused(), "paused"), (held_by_rollout(), "rollout"), (dependent, "about to"), (far(), "about to")]
     {
         let mut unedited = Stored::new(&synced());
         assert!(unedited.visit(&facts, 0).overlay.is_empty(), "{reason}");
@@ -237,10 +242,7 @@ fn withheld_sync_keeps_no_scout_from_looking_and_proves_nothing() {
 #[test]
 fn withheld_sync_hides_no_result_from_a_rollout() {
     let pinned = Spec::of_application(&Stored::step(&synced()).0);
-    let mut by_rollout = connected();
-    by_rollout.delivery.is_pinned_by_rollout = true;
-    by_rollout.holds.rollout = Some(RolloutWait { reason: "rollout shop".to_owned(), has_new_branch: false });
-
+    let by_rollout = held_by_rollout();
     for (phase, expected) in [("Succeeded", Readiness::Ready), ("Failed", Readiness::SyncFailed)] {
         let mut report = synced();
         report["operationState"] = json!({"phase": phase, "syncResult": {"revision": "a1"}});
@@ -259,6 +261,22 @@ fn withheld_sync_hides_no_result_from_a_rollout() {
             assert_eq!(Status::of(&step.0).assess(&pinned, None).readiness, expected);
         }
     }
+}
+
+#[test]
+fn sync_that_is_withheld_under_a_rollout_can_be_terminated() {
+    let mut report = synced();
+    report["operationState"] = json!({"phase": "Failed", "finishedAt": "1970-01-01T00:00:00Z"});
+    let mut step = Stored::step(&report).edited();
+    step.visit(&held_by_rollout(), 0);
+    step.0.set_field("operation", Some(by_set()));
+    step.visit(&held_by_rollout(), 1);
+
+    step.0.edit_status(|status| status["operationState"]["phase"] = json!("Terminating"));
+    let failure = step.visit(&held_by_rollout(), 2).failure;
+    assert_eq!(failure.unwrap().kind, FailureKind::Terminated);
+    assert!(!step.has_request());
+    assert!(step.visit(&held_by_rollout(), 32).needs_report);
 }
 
 #[test]
