@@ -38,12 +38,10 @@ pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
 /// of its last comparison (`CompareWithRecent`), and can start an automated sync from that. Nothing may have pinned the Application.
 fn is_stale_automated_sync(timeline: &Timeline<'_>, deployment: &Deployment) -> bool {
     let Deployment { target, from, to, at, requested_at, is_manual, .. } = *deployment;
-    let follows_dependency =
-        timeline.history.features.is_dependent(target.app) && !timeline.has(Feature::FixedDb);
     let Some(newer) = from.filter(|from| from.commit > to.commit && from.edit == to.edit) else {
         return false;
     };
-    if is_manual || follows_dependency || timeline.may_be_pinned(target, requested_at) {
+    if is_manual || follows_dependency(timeline, target) || timeline.may_be_pinned(target, requested_at) {
         return false;
     }
     let has_just_synced = timeline.deployments().iter().any(|manual| {
@@ -126,7 +124,16 @@ fn is_abandoned(timeline: &Timeline<'_>, deployment: &Deployment, time: Duration
     let mut syncs = timeline.attempts(Step::On(Operation::Sync, target), ..=requested_at);
     let last = syncs.rfind(|sync| sync.commit == Some(to.commit));
     let was_given_up = last.is_some_and(|sync| sync.outcome != Outcome::Done && sync.ended < before);
-    was_given_up && timeline.intent(before).version(target.app).commit > to.commit
+    let has_branch_left = timeline.intent(before).version(target.app).commit > to.commit;
+    // The automated sync of a dependent deploys the commit of its dependency, and not that of the branch.
+    let dependency = Target { app: App::Db, ..target };
+    let is_due = follows_dependency(timeline, target)
+        && timeline.ran(dependency, before..=time, |it| it.version.commit == to.commit);
+    was_given_up && has_branch_left && !is_due
+}
+
+fn follows_dependency(timeline: &Timeline<'_>, target: Target) -> bool {
+    timeline.history.features.is_dependent(target.app) && !timeline.has(Feature::FixedDb)
 }
 
 /// Returns true if `action` is a rollback, and the deployment brings back what it has removed, without a new request.

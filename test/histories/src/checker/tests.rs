@@ -174,6 +174,19 @@ fn given_up_sync_of_reverted_commit_must_not_deploy() {
 }
 
 #[test]
+fn given_up_sync_may_deploy_the_commit_of_its_dependency() {
+    let case = Case {
+        promise: Promise::NoRegression,
+        features: "automated db dependency",
+        common: "5 commit good by poll; 10 pause; 25 sync edge-1/web =2!; 40 commit good by poll; 60 resume;
+            65 edge-1/web manual 2; 66 edge-1/web runs 2",
+    };
+    case.keeps("6 edge-1/db runs 2");
+    case.breaks("", AbandonedSyncDeployed);
+    case.breaks("6 edge-1/db runs 2; 61 edge-1/db runs 3", AbandonedSyncDeployed);
+}
+
+#[test]
 fn rollback_stays_until_next_request() {
     let case = Case {
         promise: Promise::NoRegression,
