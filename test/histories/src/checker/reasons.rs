@@ -34,8 +34,8 @@ fn check_row(
 ) {
     let since = timeline.outages(target.cluster).settled_before(at);
     let Some(wanted) = timeline.intent(since).wanted(target) else { return };
-    let is_still_wanted = timeline.intent(at).wanted(target).is_some_and(|now| now.includes(wanted));
-    if !is_still_wanted || timeline.ran(target, since..=at + WATCH_LAG, |it| it.version.includes(wanted)) {
+    let is_wanted_at = |time| timeline.intent(time).wanted(target).is_some_and(|now| now.includes(wanted));
+    if !is_wanted_at(at) || timeline.ran(target, since..=at + WATCH_LAG, |it| it.version.includes(wanted)) {
         return;
     }
     // When a hold ends, its reason goes a moment before the version arrives.
@@ -47,11 +47,7 @@ fn check_row(
     let is_paused =
         pauses(timeline.history, target.cluster).any(|it| it.command.began < since && deadline < it.until);
     let is_explained = following.any(|(time, row)| explains(timeline, target, time, row, at_rest, is_paused));
-    if moves_soon
-        || is_explained
-        || deadline > timeline.history.end
-        || timeline.intent(deadline).wanted(target).is_none()
-    {
+    if moves_soon || is_explained || deadline > timeline.history.end || !is_wanted_at(deadline) {
         return;
     }
     if !is_paused && may_be_unseen(timeline, target, runs, since, at) {

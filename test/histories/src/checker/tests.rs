@@ -302,6 +302,17 @@ fn commit_during_refresh_needs_no_reason() {
 }
 
 #[test]
+fn version_that_is_taken_back_during_an_outage_needs_no_reason() {
+    let case = Case {
+        promise: Promise::Reasons,
+        features: "automated db",
+        common: "10 commit good by webhook; 80 kill-principal for 9s; 82 edge-1/db listed absent 0",
+    };
+    case.keeps("85 pin-db =1");
+    case.breaks("", NoReason);
+}
+
+#[test]
 fn refresh_that_the_controller_has_missed_needs_no_reason() {
     let case = Case {
         promise: Promise::Reasons,
