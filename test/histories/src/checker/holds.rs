@@ -154,15 +154,20 @@ fn check_dependency(timeline: &Timeline<'_>, deployment: &Deployment, verdict: &
     let before_sync = timeline.outages_and_pauses(target.cluster).settled_before(deployment.requested_at);
     let since = before_change.max(before_sync);
     let is_ready = |db: Workload| db.is_healthy && db.version.commit >= needed_commit;
-    if timeline.ran(Target { app: App::Db, ..target }, since..=at, is_ready) {
+    let dependency = Target { app: App::Db, ..target };
+    if timeline.ran(dependency, since..=at, is_ready) {
         return;
     }
     if deployment.is_manual || !features.has(Feature::Automated) {
         return verdict.excuse(Exception::OrderNeedsAutomatedSync);
     }
+    let killed = timeline.unwatched_since(dependency, at);
+    if killed.is_some_and(|killed| timeline.ran(dependency, killed..=at, is_ready)) {
+        return verdict.excuse(Exception::ChangedWithoutController);
+    }
     let was_db_pinned =
         !was_followed(before_change) || timeline.has_attempt(&[Step::PinDb], before_change..=at);
-    let has_healthy_db = timeline.ran(Target { app: App::Db, ..target }, since..=at, |db| db.is_healthy);
+    let has_healthy_db = timeline.ran(dependency, since..=at, |db| db.is_healthy);
     let has_had_rollout =
         !features.is_add_on(App::Db) && timeline.intent(at).rollout != RolloutState::NotCreated;
     if was_db_pinned && has_healthy_db && has_had_rollout {

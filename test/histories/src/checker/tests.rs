@@ -424,6 +424,19 @@ fn status_may_miss_only_a_change_without_a_controller() {
 }
 
 #[test]
+fn dependent_may_miss_only_a_crash_without_a_controller() {
+    let case = Case {
+        promise: Promise::Holds,
+        features: "automated db dependency fixed-db",
+        common: "15 edge-1/db fails 1; 90 edit; 96 edge-1/web runs 1.1",
+    };
+    case.needs("10 kill-controller edge-1 for 10s", ChangedWithoutController);
+    case.breaks("10 kill-controller edge-1 for 1s", PassedDependency);
+    case.breaks("10 kill-controller edge-1 for 10s; 5 edge-1/db fails 1", PassedDependency);
+    case.breaks("10 kill-agent edge-1 for 10s", PassedDependency);
+}
+
+#[test]
 fn edit_of_dependent_needs_healthy_add_on() {
     let case = Case {
         promise: Promise::Holds,

@@ -4,11 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{RangeBounds, RangeInclusive};
 use std::time::Duration;
 
-use super::availability::{Disturbances, WATCH_LAG};
+use super::availability::{Disturbances, REACTION, WATCH_LAG};
 use crate::history::{Action, Fact, History, Outcome, Row, SyncRequest, Version, Workload};
 use crate::intent::{Intent, RolloutState};
 use crate::script::Feature;
-use crate::step::{Cluster, Operation, RolloutCommand, Step, Target};
+use crate::step::{Cluster, ClusterFault, FleetStep, Operation, RolloutCommand, Step, Target};
+
+/// Argo CD compares each Application at least this often, by default.
+const POLL_INTERVAL: Duration = Duration::from_mins(3);
 
 pub(super) struct Timeline<'a> {
     pub(super) history: &'a History,
@@ -194,6 +197,21 @@ impl<'a> Timeline<'a> {
         let creation = self.attempts(Step::Rollout(RolloutCommand::Create), ..).next();
         let earliest = creation.map_or(latest, |creation| creation.began);
         if_pinned_at(earliest)..=if_pinned_at(latest)
+    }
+
+    /// Returns when the application controller was killed, if the workload has last changed while that was down, and no poll
+    /// has been due since.
+    pub(super) fn unwatched_since(&self, target: Target, at: Duration) -> Option<Duration> {
+        let (changed, _) = self.states(target).rfind(|(since, _)| *since <= at)?;
+        let is_kill = |step| match step {
+            Step::Fleet(FleetStep::Fault(ClusterFault::KillController, cluster, _)) => {
+                cluster == target.cluster
+            }
+            _ => false,
+        };
+        let mut kills = self.successes().filter(|action| is_kill(action.step));
+        let kill = kills.find(|kill| (kill.began..=kill.ended + WATCH_LAG).contains(&changed))?;
+        (at <= kill.ended + POLL_INTERVAL + REACTION).then_some(kill.began)
     }
 
     pub(super) fn outages(&self, cluster: Cluster) -> Disturbances {

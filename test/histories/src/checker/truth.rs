@@ -8,12 +8,10 @@ use super::timeline::Timeline;
 use super::{Breach, Exception, Verdict};
 use crate::history::{Action, Outcome, Row, Version, Workload, or_nothing};
 use crate::script::Feature;
-use crate::step::{App, Cluster, ClusterFault, FleetStep, Operation, RolloutCommand, Step, Target};
+use crate::step::{App, Cluster, Operation, RolloutCommand, Step, Target};
 
 /// Right after an edit, Argo CD alone shows the status of the old spec, too. It does not after this time.
 const EDIT_NOTICED: Duration = Duration::from_secs(5);
-/// Argo CD compares each Application at least this often, by default.
-const POLL_INTERVAL: Duration = Duration::from_mins(3);
 
 pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
     for action in timeline.successes() {
@@ -142,22 +140,12 @@ fn check_statement(
     let Some(falsehood) = falsehood_since(timeline.outages(target.cluster).settled_before(at)) else {
         return verdict.excuse(Exception::LastKnownStatus);
     };
-    if unwatched_since(timeline, target, at).is_some_and(|since| falsehood_since(since).is_none()) {
+    if timeline.unwatched_since(target, at).is_some_and(|since| falsehood_since(since).is_none()) {
         return verdict.excuse(Exception::ChangedWithoutController);
     }
     let runs = or_nothing(timeline.workload(target, at));
     let detail = format!("ran {runs} when `{}` called it {falsehood}", statement.source);
     verdict.report(statement.breach, target, at, detail);
-}
-
-/// Returns when the application controller was killed, if the workload has last changed while that was down, and no poll
-/// has been due since.
-fn unwatched_since(timeline: &Timeline<'_>, target: Target, at: Duration) -> Option<Duration> {
-    let (changed, _) = timeline.states(target).rfind(|(since, _)| *since <= at)?;
-    let is_kill = |step| matches!(step, Step::Fleet(FleetStep::Fault(ClusterFault::KillController, cluster, _)) if cluster == target.cluster);
-    let mut kills = timeline.successes().filter(|action| is_kill(action.step));
-    let kill = kills.find(|kill| (kill.began..=kill.ended + WATCH_LAG).contains(&changed))?;
-    (at <= kill.ended + POLL_INTERVAL + REACTION).then_some(kill.began)
 }
 
 fn check_termination(timeline: &Timeline<'_>, action: &Action, target: Target, verdict: &mut Verdict) {
