@@ -118,8 +118,9 @@ fn may_be_unseen(
     let mut last_refresh = None;
     for action in timeline.successes().filter(|action| action.began <= since) {
         let (Step::Commit(_, notice) | Step::Refresh(notice)) = action.step else { continue };
-        let may_be_merged =
+        let follows_step =
             last_refresh.replace(action.ended).is_some_and(|last| action.began < last + REFRESH_TIME);
+        let may_be_merged = follows_step || is_during_last_refresh(timeline, target, action.began, at);
         // A pinned Application does not look at the branch when it polls, and a scout can miss a webhook during its pause.
         let was_scout_paused = pauses(timeline.history, Cluster::First)
             .any(|pause| (pause.command.began..pause.until).contains(&action.ended) && pause.until <= at);
@@ -129,6 +130,14 @@ fn may_be_unseen(
         }
     }
     runs.edit == timeline.intent(since).version(target.app).edit
+}
+
+/// Returns true if the last refresh up to `until` had reached the cluster just before this time. Others than the team's steps
+/// cause refreshes, too, such as the end of a pause.
+fn is_during_last_refresh(timeline: &Timeline<'_>, target: Target, time: Duration, until: Duration) -> bool {
+    let last =
+        timeline.facts(target).rfind(|(at, fact)| *at <= until && matches!(fact, Fact::RefreshArrived));
+    last.is_some_and(|(arrived, _)| (arrived..arrived + REFRESH_TIME).contains(&time))
 }
 
 /// Returns true if a refresh has waited on the cluster for all of this time.

@@ -302,6 +302,21 @@ fn commit_during_refresh_needs_no_reason() {
 }
 
 #[test]
+fn commit_during_a_refresh_of_another_cause_needs_no_reason() {
+    let case = Case {
+        promise: Promise::Reasons,
+        features: "automated",
+        common: "30 commit good by webhook; 90 edge-1/web listed Synced 1",
+    };
+    case.needs("27 edge-1/web refresh; 28 edge-1/web refreshed", CommitNotSeen);
+    case.breaks("10 edge-1/web refresh; 11 edge-1/web refreshed", NoReason);
+    case.breaks(
+        "27 edge-1/web refresh; 28 edge-1/web refreshed; 31 edge-1/web refresh; 32 edge-1/web refreshed",
+        NoReason,
+    );
+}
+
+#[test]
 fn version_that_is_taken_back_during_an_outage_needs_no_reason() {
     let case = Case {
         promise: Promise::Reasons,
