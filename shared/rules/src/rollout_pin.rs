@@ -122,8 +122,7 @@ pub fn with_open_sync_pinned(decision: Decision, existing: Option<&Object>) -> D
 /// Writes a spec into the operation of a copy, unless that names what it deploys.
 fn pin_open_sync(copy: &mut Object, pinned: &Spec) {
     let Some(operation) = Application::of(copy).operation() else { return };
-    let sync = operation.sync();
-    if sync.sources().iter().len() > 0 || sync.revisions().iter().len() > 0 || sync.has_local_manifests() {
+    if deployments::names_its_content(operation.sync()) {
         return;
     }
     let mut operation = operation.json().clone();
@@ -167,9 +166,13 @@ fn possibly_newer(copy: &Object, pinned: &Spec, purpose: Purpose) -> Option<Spec
         return Some(written);
     }
     let newest = Status::of(copy).exact_spec(&written);
-    let is_newest = newest.is_some_and(|newest| newest.deployment_id() == pinned.deployment_id());
+    let is_newest = newest.as_ref().is_some_and(|newest| newest.deployment_id() == pinned.deployment_id());
     if is_newest && !Application::of(copy).has_operation() {
         return None;
+    }
+    // The controller may have read the branch from the spec already, and then deploys its newest commit whatever is written there.
+    if newest.is_some() && deployments::has_unresolved_sync(copy) {
+        return newest;
     }
     deployments::sync_of_branch(copy).or_else(|| deployments::last_begun(copy, &written))
 }
@@ -329,6 +332,37 @@ mod tests {
             copy.set_field("status", Some(json!({"operationState": state})));
             let kept = kept_spec(&wanted, &copy).map(|spec| spec.targets()[0].clone());
             assert_eq!(kept, expected.map(commit), "{purpose} after {purpose_of_copy:?}");
+        }
+    }
+
+    #[test]
+    fn rolling_sync_without_a_result_is_kept_at_the_newest_commit() {
+        let request = |is_dry_run| {
+            let initiator = json!({"username": "applicationset-controller", "automated": true});
+            json!({"sync": {"dryRun": is_dry_run}, "initiatedBy": initiator})
+        };
+        let result = |digit| json!({"source": source("main"), "revision": commit(digit)});
+        // The pin and the history have commit 1, and the last comparison has found commit 2.
+        for (case, is_dry_run, phase, result_of_state, expected) in [
+            ("requested", false, "Succeeded", Some(result('1')), Some('2')),
+            ("begun", false, "Running", None, Some('2')),
+            ("resolved to the pin", false, "Running", Some(result('1')), None),
+            ("resolved to a later commit", false, "Running", Some(result('3')), Some('3')),
+            ("dry run", true, "Running", None, None),
+        ] {
+            let mut wanted = application(&commit('1'), "new");
+            wanted.annotate(annotation::ROLLOUT_PIN, "step");
+            let mut copy = application("main", "old");
+            copy.set_field("spec", Some(json!({"source": source("main")})));
+            copy.set_field("operation", Some(request(is_dry_run)));
+            let status = json!({
+                "sync": {"status": "OutOfSync", "revision": commit('2'), "comparedTo": {"source": source("main")}},
+                "history": [result('1')],
+                "operationState": {"phase": phase, "operation": request(is_dry_run), "syncResult": result_of_state},
+            });
+            copy.set_field("status", Some(status));
+            let kept = kept_spec(&wanted, &copy).map(|spec| spec.targets()[0].clone());
+            assert_eq!(kept, expected.map(commit), "{case}");
         }
     }
 

@@ -2,7 +2,7 @@
 
 use tiphys_model::Object;
 use tiphys_model::argocd::overlay::split;
-use tiphys_model::argocd::{self, Application, OperationPhase, SyncStatus};
+use tiphys_model::argocd::{self, Application, OperationPhase, SyncOperation, SyncStatus};
 
 use super::cleaned;
 use crate::pinning::Spec;
@@ -69,6 +69,21 @@ pub(crate) fn sync_of_branch(application: &Object) -> Option<Spec> {
     let attempt =
         running.and_then(|state| exact(&followed, sync.sources(), state.sync_result()?.revisions()));
     attempt.or_else(|| exact(&followed, sync.sources(), sync.revisions()))
+}
+
+/// Returns true if a sync says what it deploys. Any other, such as that of a RollingSync, takes that from the spec.
+pub(crate) fn names_its_content(sync: SyncOperation<'_>) -> bool {
+    sync.sources().iter().len() > 0 || sync.revisions().iter().len() > 0 || sync.has_local_manifests()
+}
+
+/// Returns true if a sync is open that is no dry run, and neither its request nor its state says what it deploys.
+pub(crate) fn has_unresolved_sync(application: &Object) -> bool {
+    let view = Application::of(application);
+    let Some(operation) = view.operation() else { return false };
+    let status = view.status();
+    let running = status.operation_state().filter(|state| state.phase() == Some(OperationPhase::Running));
+    let has_result = running.is_some_and(|state| state.sync_result().is_some());
+    !operation.sync().is_dry_run() && !names_its_content(operation.sync()) && !has_result
 }
 
 /// Returns the exact spec to which a cluster has followed the branches of `spec`, by itself or by the pins of its agent.
