@@ -171,7 +171,7 @@ fn possibly_newer(copy: &Object, pinned: &Spec, purpose: Purpose) -> Option<Spec
         return None;
     }
     // The controller may have read the branch from the spec already, and then deploys its newest commit whatever is written there.
-    if newest.is_some() && deployments::has_unresolved_sync(copy) {
+    if newest.is_some() && !is_newest && deployments::has_unresolved_sync(copy) {
         return newest;
     }
     deployments::sync_of_branch(copy).or_else(|| deployments::last_begun(copy, &written))
@@ -343,12 +343,17 @@ mod tests {
         };
         let result = |digit| json!({"source": source("main"), "revision": commit(digit)});
         // The pin and the history have commit 1, and the last comparison has found commit 2.
-        for (case, is_dry_run, phase, result_of_state, expected) in [
-            ("requested", false, "Succeeded", Some(result('1')), Some('2')),
-            ("begun", false, "Running", None, Some('2')),
-            ("resolved to the pin", false, "Running", Some(result('1')), None),
-            ("resolved to a later commit", false, "Running", Some(result('3')), Some('3')),
-            ("dry run", true, "Running", None, None),
+        for (case, is_dry_run, result_of_state, expected) in [
+            ("begun", false, None, Some('2')),
+            (
+                "blocked by a sync window",
+                false,
+                Some(json!({"source": source("main"), "revision": ""})),
+                Some('2'),
+            ),
+            ("resolved to the pin", false, Some(result('1')), None),
+            ("resolved to a later commit", false, Some(result('3')), Some('3')),
+            ("dry run", true, None, None),
         ] {
             let mut wanted = application(&commit('1'), "new");
             wanted.annotate(annotation::ROLLOUT_PIN, "step");
@@ -358,7 +363,7 @@ mod tests {
             let status = json!({
                 "sync": {"status": "OutOfSync", "revision": commit('2'), "comparedTo": {"source": source("main")}},
                 "history": [result('1')],
-                "operationState": {"phase": phase, "operation": request(is_dry_run), "syncResult": result_of_state},
+                "operationState": {"phase": "Running", "operation": request(is_dry_run), "syncResult": result_of_state},
             });
             copy.set_field("status", Some(status));
             let kept = kept_spec(&wanted, &copy).map(|spec| spec.targets()[0].clone());

@@ -2,7 +2,7 @@
 
 use tiphys_model::Object;
 use tiphys_model::argocd::overlay::split;
-use tiphys_model::argocd::{self, Application, OperationPhase, SyncOperation, SyncStatus};
+use tiphys_model::argocd::{self, Application, OperationPhase, OperationState, SyncOperation, SyncStatus};
 
 use super::cleaned;
 use crate::pinning::Spec;
@@ -82,8 +82,11 @@ pub(crate) fn has_unresolved_sync(application: &Object) -> bool {
     let Some(operation) = view.operation() else { return false };
     let status = view.status();
     let running = status.operation_state().filter(|state| state.phase() == Some(OperationPhase::Running));
-    let has_result = running.is_some_and(|state| state.sync_result().is_some());
-    !operation.sync().is_dry_run() && !names_its_content(operation.sync()) && !has_result
+    // A sync that a window blocks has a result with the branch, but without a commit.
+    let result = running.and_then(OperationState::sync_result);
+    let resolved =
+        result.and_then(|it| exact(&Spec::of_application(application), it.sources(), it.revisions()));
+    !operation.sync().is_dry_run() && !names_its_content(operation.sync()) && resolved.is_none()
 }
 
 /// Returns the exact spec to which a cluster has followed the branches of `spec`, by itself or by the pins of its agent.
