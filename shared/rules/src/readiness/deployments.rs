@@ -2,7 +2,7 @@
 
 use tiphys_model::Object;
 use tiphys_model::argocd::overlay::split;
-use tiphys_model::argocd::{self, Application, OperationPhase, OperationState, SyncOperation, SyncStatus};
+use tiphys_model::argocd::{self, Application, OperationPhase, SyncOperation, SyncResult, SyncStatus};
 
 use super::cleaned;
 use crate::pinning::Spec;
@@ -65,10 +65,14 @@ pub(crate) fn sync_of_branch(application: &Object) -> Option<Spec> {
     let followed = Spec::of_application(application).with_sources(sync.sources()).filter(Spec::floats)?;
     // With `retry.refresh`, each attempt resolves the branch again (`processRequestedAppOperation`, Argo CD 3.4).
     let status = Application::of(application).status();
-    let running = status.operation_state().filter(|state| state.phase() == Some(OperationPhase::Running));
-    let attempt =
-        running.and_then(|state| exact(&followed, sync.sources(), state.sync_result()?.revisions()));
+    let attempt = running_result(&status).and_then(|it| exact(&followed, sync.sources(), it.revisions()));
     attempt.or_else(|| exact(&followed, sync.sources(), sync.revisions()))
+}
+
+/// Returns what a running sync has recorded so far.
+fn running_result<'a>(status: &'a argocd::Status<'_>) -> Option<SyncResult<'a>> {
+    let running = status.operation_state().filter(|state| state.phase() == Some(OperationPhase::Running));
+    running?.sync_result()
 }
 
 /// Returns true if a sync says what it deploys. Any other, such as that of a RollingSync, takes that from the spec.
@@ -81,9 +85,8 @@ pub(crate) fn has_unresolved_sync(application: &Object) -> bool {
     let view = Application::of(application);
     let Some(operation) = view.operation() else { return false };
     let status = view.status();
-    let running = status.operation_state().filter(|state| state.phase() == Some(OperationPhase::Running));
     // A sync that a window blocks has a result with the branch, but without a commit.
-    let result = running.and_then(OperationState::sync_result);
+    let result = running_result(&status);
     let resolved =
         result.and_then(|it| exact(&Spec::of_application(application), it.sources(), it.revisions()));
     !operation.sync().is_dry_run() && !names_its_content(operation.sync()) && resolved.is_none()
