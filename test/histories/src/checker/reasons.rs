@@ -56,6 +56,11 @@ fn check_row(
     if !is_paused && has_missed_refresh(timeline, target, since, at) {
         return verdict.excuse(Exception::RefreshMissed);
     }
+    let before_kill =
+        timeline.unwatched_since(target, at).and_then(|killed| timeline.version(target, killed));
+    if !is_paused && before_kill.is_some_and(|version| version.includes(wanted)) {
+        return verdict.excuse(Exception::ChangedWithoutController);
+    }
     let detail = format!(
         "ran {} instead of {wanted}{}, and was listed as {} with the message {:?}",
         or_nothing(runs),

@@ -433,9 +433,24 @@ fn status_may_miss_only_a_change_without_a_controller() {
         common: "15 edge-1/web fails 1; 90 edge-1/web listed Synced 1",
     };
     case.needs("10 kill-controller edge-1 for 10s", ChangedWithoutController);
+    case.needs("10 kill-controller edge-1 for 10s; 88 edge-1/web fails 2", ChangedWithoutController);
+    case.breaks("10 kill-controller edge-1 for 10s; 60 edge-1/web fails 2", FalseStatus);
     case.breaks("10 kill-controller edge-1 for 1s", FalseStatus);
     case.breaks("10 kill-controller edge-1 for 10s; 300 edge-1/web listed Synced 1", FalseStatus);
     case.breaks("10 kill-agent edge-1 for 10s", FalseStatus);
+}
+
+#[test]
+fn drift_without_a_controller_needs_no_reason() {
+    let case = Case {
+        promise: Promise::Reasons,
+        features: "automated self-heal",
+        common: "5 commit good by poll; 6 edge-1/web runs 2; 35 restore-image edge-1/web =1;
+            35 edge-1/web runs 1; 130 edge-1/web listed Synced 2",
+    };
+    case.needs("30 kill-controller edge-1 for 10s", ChangedWithoutController);
+    case.breaks("30 kill-controller edge-1 for 1s", NoReason);
+    case.breaks("30 kill-controller edge-1 for 10s; 80 commit good by poll", NoReason);
 }
 
 #[test]

@@ -140,7 +140,9 @@ fn check_statement(
     let Some(falsehood) = falsehood_since(timeline.outages(target.cluster).settled_before(at)) else {
         return verdict.excuse(Exception::LastKnownStatus);
     };
-    if timeline.unwatched_since(target, at).is_some_and(|since| falsehood_since(since).is_none()) {
+    // The status of a later change may still be on its way.
+    let killed = timeline.unwatched_since(target, at.saturating_sub(REACTION));
+    if killed.is_some_and(|since| falsehood_since(since).is_none()) {
         return verdict.excuse(Exception::ChangedWithoutController);
     }
     let runs = or_nothing(timeline.workload(target, at));
