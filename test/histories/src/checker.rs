@@ -83,6 +83,7 @@ pub enum Exception {
     PassDeploysPin,
     PassRunsQueuedSync,
     RollingSyncMissesPin,
+    RollingSyncRepeatsPin,
     RollingSyncReplacesRequest,
     LastKnownStatus,
     ChangedWithoutController,

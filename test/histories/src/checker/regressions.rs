@@ -15,7 +15,11 @@ pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
         if is_stale_automated_sync(timeline, &deployment) {
             verdict.excuse(Exception::StaleAutomatedSync);
         } else if let Some((breach, detail)) = judge(timeline, &deployment) {
-            verdict.report(breach, deployment.target, deployment.at, detail);
+            if breach == Breach::RollbackUndone && is_repeated_pin(timeline, &deployment) {
+                verdict.excuse(Exception::RollingSyncRepeatsPin);
+            } else {
+                verdict.report(breach, deployment.target, deployment.at, detail);
+            }
         } else if is_abandoned(timeline, &deployment, deployment.at) {
             verdict.excuse(Exception::SyncAlreadyOnCluster);
         }
@@ -50,6 +54,15 @@ fn is_stale_automated_sync(timeline: &Timeline<'_>, deployment: &Deployment) -> 
             && manual.at.abs_diff(requested_at) <= WATCH_LAG
     });
     has_just_synced && timeline.version(target, at + REACTION).is_some_and(|later| later.includes(newer))
+}
+
+/// Returns true if a RollingSync may have asked for this sync because a pinned scout has looked at a newer commit.
+fn is_repeated_pin(timeline: &Timeline<'_>, deployment: &Deployment) -> bool {
+    let Deployment { target, to, requested_at, .. } = *deployment;
+    timeline.has(Feature::RollingSync)
+        && timeline.history.features.is_canary(target.cluster)
+        && timeline.may_be_pinned(target, requested_at)
+        && timeline.intent(requested_at).version(target.app).commit > to.commit
 }
 
 fn judge(timeline: &Timeline<'_>, deployment: &Deployment) -> Option<(Breach, String)> {

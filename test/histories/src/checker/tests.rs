@@ -212,6 +212,22 @@ fn rollback_stays_until_next_request() {
 }
 
 #[test]
+fn rolling_sync_repeats_only_the_pin_of_a_scout_with_a_newer_commit() {
+    let case = Case {
+        promise: Promise::NoRegression,
+        features: "by-destination rolling-sync rollout",
+        common: "0 rollout create; 5 commit good by poll; 6 edge-1/web runs 2; 30 rollback edge-1/web =1;
+            30 edge-1/web manual 1; 31 edge-1/web runs 1; 60 edge-1/web automated 2; 61 edge-1/web runs 2",
+    };
+    case.needs("58 commit good by webhook", RollingSyncRepeatsPin);
+    case.breaks("", RollbackUndone);
+
+    let common = "0 rollout create; 5 commit good by poll; 20 edge-2/web runs 2; 30 rollback edge-2/web =1;
+        30 edge-2/web manual 1; 31 edge-2/web runs 1; 60 edge-2/web automated 2; 61 edge-2/web runs 2";
+    Case { common, ..case }.breaks("58 commit good by webhook", RollbackUndone);
+}
+
+#[test]
 fn claim_goes_only_with_commit_or_application() {
     let case = Case {
         promise: Promise::NoRegression,
