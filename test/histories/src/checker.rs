@@ -85,6 +85,7 @@ pub enum Exception {
     RollingSyncMissesPin,
     RollingSyncRepeatsPin,
     RollingSyncReplacesRequest,
+    DeletionWaitsForSync,
     LastKnownStatus,
     ChangedWithoutController,
     CommitNotSeen,

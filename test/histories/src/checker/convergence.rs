@@ -13,10 +13,21 @@ pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
         {
             verdict.excuse(Exception::RollingSyncMissesPin);
         }
-        if let Some(detail) = difference(timeline, target) {
+        let Some(detail) = difference(timeline, target) else { continue };
+        if is_deleted_during_retries(timeline, target) {
+            verdict.excuse(Exception::DeletionWaitsForSync);
+        } else {
             verdict.report(Breach::NeverArrived, target, timeline.history.end, detail);
         }
     }
+}
+
+/// Returns true if the Application should be gone, but Argo CD still retries a sync. Its controller deletes nothing while an
+/// operation is open (`processAppOperationQueueItem`), and five retries take longer than a team waits.
+fn is_deleted_during_retries(timeline: &Timeline<'_>, target: Target) -> bool {
+    let is_deleted = timeline.intent(timeline.history.end).wanted(target).is_none();
+    let last = timeline.rows(target).last();
+    is_deleted && last.is_some_and(|(_, row)| row.message.contains("Retrying attempt"))
 }
 
 /// Returns the Applications whose workloads are not as wanted at the end of this history.

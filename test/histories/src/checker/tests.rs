@@ -419,6 +419,21 @@ fn rollback_leaves_only_a_renamed_application() {
 }
 
 #[test]
+fn deletion_may_wait_only_for_the_retries_of_a_sync() {
+    let case = Case { promise: Promise::Convergence, features: "automated", common: "50 delete edge-2" };
+    case.needs("250 edge-2/web listed Unknown 1 Retrying attempt #4", DeletionWaitsForSync);
+    case.breaks("", NeverArrived);
+    case.breaks(
+        "150 edge-2/web listed Unknown 1 Retrying attempt #5; 250 edge-2/web listed Unknown 1 sync has failed",
+        NeverArrived,
+    );
+    case.breaks(
+        "60 edge-2/web gone; 70 commit good by poll; 250 edge-1/web listed Unknown 1 Retrying attempt #4",
+        NeverArrived,
+    );
+}
+
+#[test]
 fn manual_sync_of_a_pinned_rolling_sync_is_counted() {
     let case = Case {
         promise: Promise::Convergence,
