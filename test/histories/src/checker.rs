@@ -78,7 +78,7 @@ pub enum Exception {
     NewApplicationSynced,
     RenamedDependentWaits,
     DependencyPinnedUnderRollout,
-    RenameNotRolledBack,
+    NewApplicationNotRolledBack,
     StaleAutomatedSync,
     PassDeploysPin,
     PassRunsQueuedSync,

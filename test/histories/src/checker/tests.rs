@@ -414,8 +414,20 @@ fn rollback_leaves_only_a_renamed_application() {
         features: "automated rollout",
         common: "0 rollout create; 50 rollout rollback",
     };
-    case.needs("5 commit rename by poll; 20 edge-1/site runs 2", RenameNotRolledBack);
+    case.needs("5 commit rename by poll; 20 edge-1/site runs 2", NewApplicationNotRolledBack);
     case.breaks("5 commit good by poll; 20 edge-1/web runs 2", CommandWithoutEffect);
+}
+
+#[test]
+fn rollback_leaves_only_a_new_cluster_that_has_waited_for_the_change() {
+    let case = Case {
+        promise: Promise::Truth,
+        features: "automated rollout",
+        common: "0 rollout create; 5 commit good by poll; 10 add-cluster edge-3; 50 rollout rollback =1",
+    };
+    case.needs("6 edit; 20 edge-3/web runs 2.1", NewApplicationNotRolledBack);
+    case.breaks("20 edge-3/web runs 2", CommandWithoutEffect);
+    case.breaks("6 edit; 11 edge-3/web runs 1; 20 edge-3/web runs 2.1", CommandWithoutEffect);
 }
 
 #[test]

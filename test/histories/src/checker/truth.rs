@@ -199,8 +199,12 @@ fn check_rollout_rollback(timeline: &Timeline<'_>, action: &Action, verdict: &mu
         let Some(before) = timeline.version(target, action.began) else { continue };
         let (oldest, commit) = timeline.kept_commits(action, target.cluster).into_inner();
         let intent = timeline.intent(action.began);
-        if target.app == App::Site && intent.commit(oldest).is_some_and(|kept| kept.frontend == App::Web) {
-            verdict.excuse(Exception::RenameNotRolledBack);
+        let is_renamed =
+            target.app == App::Site && intent.commit(oldest).is_some_and(|kept| kept.frontend == App::Web);
+        let has_run_it =
+            timeline.ran(target, Duration::ZERO..=action.began, |it| it.version.commit <= oldest);
+        if is_renamed || (!has_run_it && was_added_during_edit(timeline, target, action.began)) {
+            verdict.excuse(Exception::NewApplicationNotRolledBack);
             continue;
         }
         // On a canary, a commit or edit that was waiting can begin the next change at once. It has not if the canary goes back later.
@@ -216,6 +220,17 @@ fn check_rollout_rollback(timeline: &Timeline<'_>, action: &Action, verdict: &mu
         let has_left = |it: Workload| it.version.commit <= commit || it.version != before;
         check_effect(timeline, action, target, deadline, has_left, verdict);
     }
+}
+
+/// Returns true if the Application was added while another cluster still lacked an edit. It then waits for the next change.
+fn was_added_during_edit(timeline: &Timeline<'_>, target: Target, until: Duration) -> bool {
+    timeline.attempts(Step::AddCluster(target.cluster), ..=until).any(|addition| {
+        let intent = timeline.intent(addition.began);
+        let lacks_edit = |other: Target| {
+            timeline.version(other, addition.began).is_some_and(|it| it.edit < intent.version(other.app).edit)
+        };
+        intent.targets().into_iter().any(lacks_edit)
+    })
 }
 
 /// Returns the Applications that deploy the rollout's pins without a further request.
