@@ -268,6 +268,11 @@ async fn install_operator(on: &Journey<'_>, group: &str, is_ordered: bool) -> an
     }
     place.start_agent().await?;
 
+    // Argo CD 3.4 calls a CRD Degraded while Kubernetes installs it, and can keep that health until its next poll.
+    let crd = name(on, &parts[0]);
+    on.until(&crd, "the first sync", has_ended).await?;
+    on.refresh_until(&crd, "the established CRD", |it| health(it) == "Healthy").await?;
+
     let mut applications = Vec::new();
     for part in &parts {
         on.until(&name(on, part), "the first sync", has_ended).await?;
