@@ -78,6 +78,7 @@ pub enum Exception {
     NewApplicationSynced,
     RenamedDependentWaits,
     DependencyPinnedUnderRollout,
+    RollbackSkipsDependency,
     NewApplicationNotRolledBack,
     StaleAutomatedSync,
     PassDeploysPin,

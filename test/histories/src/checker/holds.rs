@@ -173,6 +173,26 @@ fn check_dependency(timeline: &Timeline<'_>, deployment: &Deployment, verdict: &
     if was_db_pinned && has_healthy_db && has_had_rollout {
         return verdict.excuse(Exception::DependencyPinnedUnderRollout);
     }
+    if is_brought_by_rollback(timeline, deployment) {
+        return verdict.excuse(Exception::RollbackSkipsDependency);
+    }
     let detail = format!("got {to} before db was healthy with v{needed_commit} or later");
     verdict.report(Breach::PassedDependency, target, at, detail);
+}
+
+/// Returns true if the version has passed the canaries, and the rollout may have rolled a later commit back to it. For a cluster
+/// that has missed the version, that rollback is a step forward.
+fn is_brought_by_rollback(timeline: &Timeline<'_>, deployment: &Deployment) -> bool {
+    let Deployment { target, to, requested_at, .. } = *deployment;
+    let time = timeline.made_at(to)..=requested_at;
+    if !timeline.may_be_pinned(target, requested_at)
+        || missing_for_acceptance(timeline, to, time.clone()).is_some()
+    {
+        return false;
+    }
+    let mut rollbacks = timeline.attempts(Step::Rollout(RolloutCommand::Rollback), time.clone());
+    let has_failed_later =
+        |other: Target| timeline.ran(other, time.clone(), |it| !it.is_healthy && !to.includes(it.version));
+    rollbacks.any(|rollback| rollback.commit == Some(to.commit))
+        || (timeline.has(Feature::AutoRollback) && timeline.targets().into_iter().any(has_failed_later))
 }

@@ -497,6 +497,21 @@ fn drift_without_a_controller_needs_no_reason() {
 }
 
 #[test]
+fn only_a_rollback_to_an_accepted_version_skips_the_dependency() {
+    let case = Case {
+        promise: Promise::Holds,
+        features: "automated db dependency rollout auto-rollback two-canaries",
+        common: "0 rollout create; 5 commit good by poll; 6 edge-1/db runs 2; 40 commit break-db by poll;
+            70 edge-2/web automated 2; 71 edge-2/web runs 2",
+    };
+    case.needs("7 edge-1/web runs 2; 41 edge-1/db fails 3", RollbackSkipsDependency);
+    case.needs("7 edge-1/web runs 2; 60 rollout rollback =2", RollbackSkipsDependency);
+    case.breaks("7 edge-1/web runs 2", PassedDependency);
+    case.breaks("7 edge-1/web runs 2; 41 edge-1/db fails 2", PassedDependency);
+    case.breaks("7 edge-1/web runs 2; 60 rollout rollback =1", PassedDependency);
+}
+
+#[test]
 fn dependent_may_miss_only_a_crash_without_a_controller() {
     let case = Case {
         promise: Promise::Holds,
