@@ -25,9 +25,13 @@ pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
 /// Returns true if the Application should be gone, but Argo CD still retries a sync. Its controller deletes nothing while an
 /// operation is open (`processAppOperationQueueItem`), and five retries take longer than a team waits.
 fn is_deleted_during_retries(timeline: &Timeline<'_>, target: Target) -> bool {
-    let is_deleted = timeline.intent(timeline.history.end).wanted(target).is_none();
+    let end = timeline.history.end;
+    let is_wanted = |time| timeline.intent(time).wanted(target).is_some();
+    let Some((requested_at, _)) = timeline.last_sync(target, end) else { return false };
+    let precedes_deletion = is_wanted(timeline.outages(target.cluster).settled_before(requested_at));
     let last = timeline.rows(target).last();
-    is_deleted && last.is_some_and(|(_, row)| row.message.contains("Retrying attempt"))
+    let is_retrying = last.is_some_and(|(_, row)| row.message.contains("Retrying attempt"));
+    !is_wanted(end) && precedes_deletion && is_retrying
 }
 
 /// Returns the Applications whose workloads are not as wanted at the end of this history.

@@ -180,12 +180,13 @@ fn check_dependency(timeline: &Timeline<'_>, deployment: &Deployment, verdict: &
     verdict.report(Breach::PassedDependency, target, at, detail);
 }
 
-/// Returns true if the version has passed the canaries, and the rollout may have rolled a later commit back to it. For a cluster
-/// that has missed the version, that rollback is a step forward.
+/// Returns true if the version has passed the canaries, and the rollout may have rolled a later commit back to it. For a canary
+/// that has missed the version, that rollback is a step forward. Production may never have been given the later commit.
 fn is_brought_by_rollback(timeline: &Timeline<'_>, deployment: &Deployment) -> bool {
     let Deployment { target, to, requested_at, .. } = *deployment;
     let time = timeline.made_at(to)..=requested_at;
-    if !timeline.may_be_pinned(target, requested_at)
+    if !timeline.history.features.is_canary(target.cluster)
+        || !timeline.may_be_pinned(target, requested_at)
         || missing_for_acceptance(timeline, to, time.clone()).is_some()
     {
         return false;

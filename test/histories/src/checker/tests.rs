@@ -432,8 +432,13 @@ fn rollback_leaves_only_a_new_cluster_that_has_waited_for_the_change() {
 
 #[test]
 fn deletion_may_wait_only_for_the_retries_of_a_sync() {
-    let case = Case { promise: Promise::Convergence, features: "automated", common: "50 delete edge-2" };
+    let case = Case {
+        promise: Promise::Convergence,
+        features: "automated",
+        common: "45 edge-1/web manual 1; 45 edge-2/web manual 1; 50 delete edge-2",
+    };
     case.needs("250 edge-2/web listed Unknown 1 Retrying attempt #4", DeletionWaitsForSync);
+    case.breaks("200 edge-2/web manual 1; 250 edge-2/web listed Unknown 1 Retrying attempt #1", NeverArrived);
     case.breaks("", NeverArrived);
     case.breaks(
         "150 edge-2/web listed Unknown 1 Retrying attempt #5; 250 edge-2/web listed Unknown 1 sync has failed",
@@ -509,6 +514,10 @@ fn only_a_rollback_to_an_accepted_version_skips_the_dependency() {
     case.breaks("7 edge-1/web runs 2", PassedDependency);
     case.breaks("7 edge-1/web runs 2; 41 edge-1/db fails 2", PassedDependency);
     case.breaks("7 edge-1/web runs 2; 60 rollout rollback =1", PassedDependency);
+    case.breaks("41 edge-1/db fails 3", PassedDependency);
+
+    let production = Case { features: "automated db dependency rollout auto-rollback", ..case };
+    production.breaks("7 edge-1/web runs 2; 41 edge-1/db fails 3", PassedDependency);
 }
 
 #[test]
