@@ -212,7 +212,7 @@ fn rollback_stays_until_next_request() {
 }
 
 #[test]
-fn rolling_sync_repeats_only_the_pin_of_a_scout_with_a_newer_commit() {
+fn rolling_sync_may_repeat_pin_of_scout() {
     let case = Case {
         promise: Promise::NoRegression,
         features: "by-destination rolling-sync rollout",
@@ -419,7 +419,7 @@ fn rollback_leaves_only_a_renamed_application() {
 }
 
 #[test]
-fn rollback_leaves_only_a_new_cluster_that_has_waited_for_the_change() {
+fn rollback_may_leave_cluster_added_during_edit() {
     let case = Case {
         promise: Promise::Truth,
         features: "automated rollout",
