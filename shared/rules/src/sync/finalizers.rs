@@ -2,7 +2,7 @@
 //!
 //! | finalizer | set by | on the copy | removed on the cluster by | removed at the control plane by |
 //! |---|---|---|---|---|
-//! | `resources-finalizer.argocd.argoproj.io`, `…/foreground`, `…/background` | users, Argo CD's API server | as on the original, also while it is being deleted | Argo CD, after the workload | the principal, once the copy is gone; of an AppProject, once no Application names it |
+//! | `resources-finalizer.argocd.argoproj.io`, `…/foreground`, `…/background` | users, Argo CD's API server | as on the original, also while it is being deleted; its removal by a user is not reverted | Argo CD, after the workload | the principal, once the copy is gone; of an AppProject, once no Application names it |
 //! | `pre-delete-finalizer.argocd.argoproj.io`, `post-delete-finalizer.argocd.argoproj.io`, each also with `/cleanup` | the cluster's application controller; the principal shows them on the original | kept as set by the controller | Argo CD, after the hooks | the principal, together with the one above |
 //! | all others | other operators | kept as set on the cluster | its operator | its operator |
 

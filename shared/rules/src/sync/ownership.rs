@@ -15,7 +15,7 @@ use tiphys_model::{Kind, Object};
 
 use super::mirror::{Deletion, Desired};
 use super::resync::digest::{self, Scope};
-use super::{annotations, backup, closed_project, finalizers, operations};
+use super::{annotations, backup, closed_project, finalizers, held_spec, operations};
 
 /// The write that brings a resource closer to its desired state.
 #[derive(Clone, Debug, PartialEq)]
@@ -381,8 +381,8 @@ fn update(kind: Kind, scope: Scope, existing: &Object, wanted: &Object) -> Decis
     Decision::replace(existing, next)
 }
 
-/// Returns the finalizers for an updated copy: the owner's cascade finalizers, and those that others set on the copy. Of the
-/// latter, a copy in `Scope::Whole` keeps only those of Argo CD's delete hooks.
+/// Returns the finalizers for an updated copy: the owner's cascade finalizers, unless a user may have removed them, and those that
+/// others set on the copy. Of the latter, a copy in `Scope::Whole` keeps only those of Argo CD's delete hooks.
 fn merged_finalizers(kind: Kind, scope: Scope, existing: &Object, wanted: &Object) -> Option<Vec<String>> {
     // Earlier releases copied the finalizers of other operators, which nothing on this cluster would remove.
     let only_hooks = scope == Scope::Whole || digest::was_written_with_all_finalizers(kind, existing);
@@ -390,6 +390,9 @@ fn merged_finalizers(kind: Kind, scope: Scope, existing: &Object, wanted: &Objec
         finalizers::is_hook(finalizer) || !(only_hooks || finalizers::is_cascade(finalizer))
     };
     let mut merged = finalizers::cascade(wanted);
+    if !merged.is_empty() && may_have_lost_cascade(kind, scope, existing, wanted) {
+        merged.clear();
+    }
     merged.extend(existing.metadata.finalizers.iter().flatten().filter(is_local).cloned());
     if merged.is_empty() {
         return None;
@@ -402,6 +405,22 @@ fn merged_finalizers(kind: Kind, scope: Scope, existing: &Object, wanted: &Objec
         return Some(present.clone());
     }
     Some(merged)
+}
+
+/// Returns true if the managed copy of an Application has no cascade finalizer, and differs from how it was written. Its checksum
+/// does not tell which part was edited.
+///
+/// A deletion that is to keep the workload takes two requests: one removes the finalizer, and the next deletes the copy. If the
+/// finalizer came back between them, Argo CD would delete the workload. The owner loses nothing by its absence, because
+/// [`last_state`] sets the finalizers before the copy of a deleted original is deleted.
+fn may_have_lost_cascade(kind: Kind, scope: Scope, existing: &Object, wanted: &Object) -> bool {
+    let can_delete_workload = scope == Scope::Spec && kind.info().finalizer == Finalizer::DeletesWorkload;
+    if !can_delete_workload || !finalizers::cascade(existing).is_empty() {
+        return false;
+    }
+    let is_copy_of_wanted =
+        existing.source_uid() == wanted.source_uid() && digest::has_original_digest(existing);
+    is_copy_of_wanted && digest::original_digest(kind, scope, &held_spec::as_wanted(existing)).is_none()
 }
 
 /// Returns true if a user approved the deletion of resources with `Delete=confirm` after the deletion began.

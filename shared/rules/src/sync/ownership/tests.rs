@@ -375,6 +375,43 @@ fn update_takes_cascade_from_owner_and_keeps_local_ones() {
     }
 }
 
+/// Returns a copy as a managed agent writes it.
+fn sealed(uid: &str, path: &str, finalizers: &[&str]) -> Object {
+    copy_of(uid).with_field("spec", spec(path)).with_finalizers(finalizers).with_checksums(CLUSTER, Digest(7))
+}
+
+#[test]
+fn cascade_that_user_removed_from_copy_stays_away() {
+    let wanted = sealed("a", "first", &[CASCADE]);
+    let existing = wanted.with_finalizers(&[HOOK]);
+    assert_eq!(CLUSTER.on_state(&existing, &wanted), Decision::Nothing);
+
+    let edited = existing.with_field("spec", spec("local"));
+    assert_eq!(CLUSTER.on_state(&edited, &wanted), replace(&existing));
+
+    let changed = sealed("a", "second", &[CASCADE]);
+    let updated = changed.with_finalizers(&[HOOK]);
+    assert_eq!(CLUSTER.on_state(&existing, &changed), replace(&updated));
+    assert_eq!(CLUSTER.on_state(&updated, &changed), Decision::Nothing);
+}
+
+#[test]
+fn copy_gets_cascade_that_no_user_removed() {
+    let wanted = sealed("a", "first", &[CASCADE]);
+    let without = sealed("a", "first", &[]);
+    let held = held_spec::hold(&without, spec("earlier"));
+    let of_earlier_original = sealed("old", "first", &[CASCADE]).with_finalizers(&[]);
+    let with_other_policy = wanted.with_finalizers(&[BACKGROUND]);
+    for existing in [without, held, of_earlier_original, with_other_policy] {
+        assert_eq!(CLUSTER.on_state(&existing, &wanted), replace(&wanted), "{existing:?}");
+    }
+
+    // The finalizer of an AppProject deletes no workload.
+    let projects = Holder { kind: Kind::AppProject, ..CLUSTER };
+    let wanted = copy_of("a").with_finalizers(&[CASCADE]).with_checksums(projects, Digest(7));
+    assert_eq!(projects.on_state(&wanted.with_finalizers(&[]), &wanted), replace(&wanted));
+}
+
 #[test]
 fn copy_being_deleted_is_awaited_before_the_next() {
     let existing = copy_of("old").with_finalizers(&[CASCADE]).deleting();

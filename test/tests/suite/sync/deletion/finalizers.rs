@@ -69,6 +69,41 @@ async fn finalizers_set_on_cluster_stay() {
     Fleet::until_gone(&originals, "cascade").await;
 }
 
+/// Removes the finalizers of the copy `cascade`, and returns when the agent has written that copy since.
+async fn remove_finalizers_on_cluster(stage: &Stage) {
+    let copies = stage.copies();
+    merge(&copies, "cascade", json!({"metadata": {"finalizers": null}})).await;
+    merge(&stage.originals(), "cascade", json!({"spec": {"source": {"targetRevision": "next"}}})).await;
+    Fleet::until_is(&copies, "cascade", "a change", |app| revision(app) == "next").await;
+    stage.fleet.until_quiet().await;
+}
+
+/// `argocd app delete --cascade=false` makes the same two requests.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copy_deleted_without_finalizer_keeps_its_workload() {
+    let stage = Stage::managed().await;
+    let copies = stage.copies();
+    let first = copies.get("cascade").await.unwrap().uid();
+    remove_finalizers_on_cluster(&stage).await;
+
+    delete(&copies, "cascade").await;
+
+    let copy = Fleet::until_is(&copies, "cascade", "a new copy", |app| app.uid() != first).await;
+    assert_eq!(stage.controller.deleted_workloads(), [""; 0]);
+    assert_eq!(copy.finalizers(), [CASCADE]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn original_cascades_although_copy_lost_its_finalizer() {
+    let stage = Stage::managed().await;
+    remove_finalizers_on_cluster(&stage).await;
+
+    delete(&stage.originals(), "cascade").await;
+
+    Fleet::until_gone(&stage.originals(), "cascade").await;
+    assert_eq!(stage.controller.deleted_workloads(), ["cascade"]);
+}
+
 /// Adds a resource whose deletion must be confirmed.
 async fn require_confirmation(stage: &Stage) {
     let resources = json!([{"kind": "Namespace", "name": "guests", "requiresDeletionConfirmation": true}]);
