@@ -112,6 +112,16 @@ impl Trouble {
         self.heard.lock().has_vanished_unrecorded(uid)
     }
 
+    /// Returns for how long random faults may have kept the principal from writing its record of originals: since its last write.
+    /// One attempt takes several calls, so many attempts in a row can fail.
+    pub(crate) fn record_failing_for(&self) -> Duration {
+        let has_faults = self.state.lock().rate > 0.0;
+        match self.heard.lock().recorded_at() {
+            Some(written) if has_faults => written.elapsed(),
+            Some(_) | None => Duration::ZERO,
+        }
+    }
+
     fn fate(&self, method: &Method, watch: bool) -> Fate {
         let mut state = self.state.lock();
         if state.unreachable_until.is_some_and(|until| until > Instant::now()) {

@@ -49,6 +49,10 @@ impl Heard {
         }
     }
 
+    pub(super) fn recorded_at(&self) -> Option<Instant> {
+        self.recorded_at
+    }
+
     /// Records the success of a write of the record of originals, which covers the objects that appeared before `sent`.
     pub(super) fn record_written(&mut self, sent: Instant) {
         self.recorded_at = Some(sent);

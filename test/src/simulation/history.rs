@@ -9,8 +9,16 @@ use tokio::time::Instant;
 
 use super::deletion::cascades;
 
-/// The principal records a new original within a second. While its API server fails, it retries for up to this long.
+/// The principal records a new original within a second, or after one backoff of up to this long if its API server was away.
 const RECORDING_TIME: Duration = Duration::from_secs(60);
+
+/// The kill of a principal.
+#[derive(Debug)]
+struct Crash {
+    at: Instant,
+    /// The record may lack the originals that were sent within this time before.
+    unrecorded_for: Duration,
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct History {
@@ -25,8 +33,7 @@ pub(crate) struct History {
     has_record: bool,
     /// UIDs of the Applications whose deletion began before that.
     early_deletions: BTreeSet<String>,
-    /// When a principal was killed.
-    principal_crashes: Vec<Instant>,
+    principal_crashes: Vec<Crash>,
     /// When the first copy of each original appeared, by the original's UID.
     first_copies: BTreeMap<String, Instant>,
 }
@@ -51,8 +58,10 @@ impl History {
         self.is_record_lost || self.early_deletions.contains(original)
     }
 
-    pub(crate) fn principal_crashed(&mut self) {
-        self.principal_crashes.push(Instant::now());
+    /// Records the kill of a principal, whose API server may have kept it from writing its record for `failing_for`.
+    pub(crate) fn principal_crashed(&mut self, failing_for: Duration) {
+        self.principal_crashes
+            .push(Crash { at: Instant::now(), unrecorded_for: failing_for.max(RECORDING_TIME) });
     }
 
     /// Records that the original with this UID has a copy.
@@ -64,6 +73,8 @@ impl History {
     /// after the crash, because messages are delayed.
     pub(crate) fn crashed_before_recording(&self, original: &str) -> bool {
         let Some(&copied) = self.first_copies.get(original) else { return false };
-        self.principal_crashes.iter().any(|&crash| crash.max(copied) - crash.min(copied) < RECORDING_TIME)
+        let is_near =
+            |crash: &Crash| crash.at <= copied + crash.unrecorded_for && copied < crash.at + RECORDING_TIME;
+        self.principal_crashes.iter().any(is_near)
     }
 }

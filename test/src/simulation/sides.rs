@@ -142,7 +142,8 @@ pub(crate) fn crash_principal(world: &Arc<World>, rng: &mut Rng) {
     let principal = &world.principals[index];
     let Some(old) = principal.process.lock().take() else { return };
     world.journal.note(NAMES[index], format_args!("crashes"));
-    world.ledger.lock().history.principal_crashed();
+    let failing_for = world.control.trouble.record_failing_for();
+    world.ledger.lock().history.principal_crashed(failing_for);
     old.dead.cancel();
     principal.running.lock().take();
     for wire in &world.wires {
