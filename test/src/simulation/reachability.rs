@@ -55,9 +55,11 @@ impl Reachability {
         }
     }
 
-    /// Forgets all outages, because the next principal has not seen them.
+    /// Forgets the present outage, because the next principal has not seen it. Its echo stays: the last writes of the crashed
+    /// principal may still be on their way.
     pub(crate) fn principal_crashed(&mut self) {
-        *self = Self { last_comparison: self.last_comparison, stall: self.stall.take(), ..Self::new() };
+        let Self { last_comparison, last_overdue, .. } = *self;
+        *self = Self { last_comparison, last_overdue, stall: self.stall.take(), ..Self::new() };
     }
 
     pub(crate) fn connected(&mut self) {
@@ -141,6 +143,7 @@ mod tests {
         cluster.connected();
         pass(&mut cluster, 10, false).await;
         cluster.principal_crashed();
+        assert!(cluster.is_overdue());
         pass(&mut cluster, 60, false).await;
         assert!(!cluster.is_overdue());
         pass(&mut cluster, 5, false).await;
