@@ -14,7 +14,7 @@ use tiphys_apiserver::{ApiServer, Backup, Options};
 use tiphys_model::argocd::{PRINCIPAL_IDENTITY, annotation};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Kind, ResourceKey};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::super::operations::Excuse;
 use super::super::workloads::Workload;
@@ -24,6 +24,8 @@ use super::{Mistake, crds, manifests};
 
 /// Increase of resource versions by `--bump-revision`.
 const BUMP: u64 = 1_000_000;
+/// For this long, a running process may not notice a restore without that increase; see `docs/src/backup.md`.
+const UNNOTICED: Duration = Duration::from_secs(60);
 
 /// Backup of one place: the objects of its API server and the deployed workloads.
 pub(super) struct Copy {
@@ -55,6 +57,7 @@ pub(super) async fn restore(
     let options = Options { start: Some(world.now()), first_revision, ..Options::default() };
     let server = ApiServer::restored(options, &backup);
     let lost = replace(world, place, server, workloads).await;
+    let restored = Instant::now();
     world.excuse_operations_at(place, taken, Excuse::Restored);
     if place == Place::Control && world.plan.makes(|mistake| matches!(mistake, Mistake::Rebuild)) {
         // The backup may be from before the rebuild. To a running principal, its CRDs then look like replaced ones.
@@ -76,6 +79,11 @@ pub(super) async fn restore(
         if rng.bool() {
             _ = manifests::apply(world, place, &key, &declared).await;
         }
+    }
+    if !restart && !bump {
+        // Until then, an agent can report the status of a copy that its cluster has lost.
+        sleep_until(restored + UNNOTICED).await;
+        world.excuse_operations_at(place, taken, Excuse::Restored);
     }
 }
 
