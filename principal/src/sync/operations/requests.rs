@@ -86,7 +86,11 @@ impl Requests {
             .lock()
             .get_mut(key)
             .is_some_and(|delivery| std::mem::take(&mut delivery.is_crossed));
-        if is_crossed && let Some(application) = self.inventory.application_store().get(key) {
+        // An Application that leads to no agent still gets statuses. Its request is not sent, so none of them can answer it.
+        if is_crossed
+            && let Some(application) = self.inventory.application_store().get(key)
+            && self.inventory.agent_running(&application).is_some()
+        {
             self.outbound.ensure_operation_id(&application);
             if can_be_asked(agent) {
                 request_state(&self.inventory, agent, key.kind, &application);
