@@ -77,6 +77,8 @@ async fn follow(world: &World, place: Place, kind: Kind, is_first: bool) {
                 known.remove(&object.key(kind));
                 vanished(world, place, &name, kind, &object);
             }
+            // The server has forgotten its past. The list has to follow at once, or a sync could come and go unseen.
+            Err(watcher::Error::WatchError(status)) if status.code == 410 => {}
             Err(error) => {
                 world.journal.note(&name, format_args!("observer: {error}"));
                 // The watcher itself does not wait before it tries again.
