@@ -63,7 +63,7 @@ impl DeletionController {
     }
 
     /// Decides about one copy, and acts on that. `original` is the object with the UID that the copy names, if the informer
-    /// has it. If the agent has not connected since this process started, at most a deletion is requested.
+    /// has it. If the agent has not connected since this process started, at most a deletion is requested, or a hold ends.
     fn answer_question(
         &self,
         copy: &CopyId,
@@ -86,6 +86,8 @@ impl DeletionController {
             let deletion =
                 DeletionRequest { copy: copy.clone(), uid: question.uid.clone(), cause, budget, leaf: None };
             self.ledger.with(|state| state.rules.request(deletion, clock::now()));
+        } else if state == OriginalState::Live {
+            self.ledger.with(|state| state.rules.forget_outdated_hold(copy));
         }
     }
 

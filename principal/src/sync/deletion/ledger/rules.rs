@@ -621,6 +621,16 @@ impl DeletionRules {
         true
     }
 
+    /// Forgets a copy that is held by a decision which has ended. Call it when the original is back and the agent is away: the
+    /// agent's next comparison finds no difference, so nothing else would end the hold.
+    pub(crate) fn forget_outdated_hold(&mut self, copy: &CopyId) {
+        let (_, key) = copy;
+        let is_outdated = |held: &HeldCopy| held.reason.is_decision() && !self.is_held(&held.uid);
+        if key.kind.info().counted == Counted::Objects && self.held.get(copy).is_some_and(is_outdated) {
+            self.held.remove(copy);
+        }
+    }
+
     /// Ends the hold on the edits of a fleet map, so that its next edit is counted afresh.
     fn release_edits(&mut self, map: &ResourceKey) {
         let edits = key_removal::id_of_edits(map);

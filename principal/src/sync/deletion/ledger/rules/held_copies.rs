@@ -83,6 +83,10 @@ impl HeldCopies {
         self.copies.insert(copy, HeldCopy { uid, reason, since, leaf, status });
     }
 
+    pub(super) fn get(&self, copy: &CopyId) -> Option<&HeldCopy> {
+        self.copies.get(copy)
+    }
+
     pub(super) fn remove(&mut self, copy: &CopyId) -> Option<HeldCopy> {
         let removed = self.copies.remove(copy);
         self.is_changed |= removed.is_some();

@@ -75,6 +75,31 @@ fn copy_joins_only_the_hold_on_its_own_original() {
 }
 
 #[test]
+fn hold_for_absent_agent_ends_with_its_decision() {
+    let mut rules = rules(Some(0));
+    let copy = deletion("edge", 1).copy;
+    rules.delete(deletion("edge", 1), second(0));
+    decide(&mut rules, second(0));
+    rules.forget_outdated_hold(&copy);
+    assert_eq!(reasons(&rules), [TooMany]);
+
+    rules.original_changed(&object(1), false, true, second(1));
+    rules.forget_outdated_hold(&copy);
+    assert_eq!(reasons(&rules), []);
+}
+
+#[test]
+fn holds_without_a_decision_on_one_object_are_not_outdated() {
+    let copies = [(deletion("edge", 1).copy, OtherMode), (map("edge", "keys", 1).copy, TooMany)];
+    for (copy, reason) in copies {
+        let mut rules = rules(None);
+        rules.held.add(copy.clone(), uid(1), None, reason, second(0));
+        rules.forget_outdated_hold(&copy);
+        assert_eq!(reasons(&rules), [reason]);
+    }
+}
+
+#[test]
 fn deletion_ends_the_hold_only_for_the_same_original() {
     for (original, is_ended) in [(1, true), (2, false)] {
         let mut rules = DeletionRules { held: one_held("edge", 1, Ignored, None), ..rules(None) };
