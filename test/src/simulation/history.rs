@@ -29,6 +29,8 @@ pub(crate) struct History {
     pub(crate) is_crd_deleted: bool,
     /// The principal's record of originals and deletions was deleted, forbidden, or replaced with the control plane.
     pub(crate) is_record_lost: bool,
+    /// UIDs of all repositories that the control plane has had.
+    repositories: BTreeSet<String>,
     /// A principal has been ready, so the record of deletions has begun.
     has_record: bool,
     /// UIDs of the Applications whose deletion began before that.
@@ -41,6 +43,19 @@ pub(crate) struct History {
 impl History {
     pub(crate) fn principal_is_ready(&mut self) {
         self.has_record = true;
+    }
+
+    /// Records that the control plane has this repository.
+    pub(crate) fn saw_repository(&mut self, repository: &Object) {
+        self.repositories.insert(repository.uid().to_owned());
+    }
+
+    /// Records that the control plane is now another one, whose objects have the UIDs `present`.
+    pub(crate) fn control_plane_replaced(&mut self, present: &BTreeSet<&str>) {
+        self.is_record_lost = true;
+        // A principal that keeps running cannot tell these from deleted ones.
+        let lost = self.repositories.iter().filter(|uid| !present.contains(uid.as_str()));
+        self.counted_deletions.extend(lost.cloned());
     }
 
     /// Records that an Application at the control plane is being deleted.

@@ -122,6 +122,9 @@ fn applied(
     if place == Place::Control && kind == Kind::Application && object.is_deleting() {
         ledger.history.deleting(&object);
     }
+    if place == Place::Control && kind == Kind::Repository {
+        ledger.history.saw_repository(&object);
+    }
     if let (Place::Cluster(agent), Some(id)) = (place, denied_operation(&object))
         && ledger.denied.insert((agent, id.to_owned()))
     {

@@ -172,10 +172,7 @@ impl Ledger {
         }
         self.finished.retain(|(at, _, _)| *at != place);
         if place == Place::Control {
-            self.history.is_record_lost = true;
-            // A principal that keeps running cannot tell these from deleted ones.
-            let repositories = lost.iter().filter(|(key, _)| key.kind == Kind::Repository);
-            self.history.counted_deletions.extend(repositories.map(|(_, declared)| declared.uid.clone()));
+            self.history.control_plane_replaced(&objects.values().map(Object::uid).collect());
         }
         if let Place::Cluster(index) = place {
             self.workloads.restore(name, workloads);
