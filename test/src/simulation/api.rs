@@ -20,6 +20,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tower::BoxError;
 
 use super::heard::Heard;
+use super::history::RECORDING_TIME;
 use super::journal::Journal;
 use super::site::{Site, Slot};
 
@@ -43,6 +44,8 @@ struct State {
     forbidden: Option<&'static str>,
     /// The last request to list or watch Applications has failed.
     are_applications_unreadable: bool,
+    /// When a fault last hit one of the calls that the principal needs for writing its record of originals.
+    record_failed_at: Option<Instant>,
 }
 
 /// Outcome of one call.
@@ -66,6 +69,7 @@ impl Trouble {
             unreachable_until: None,
             forbidden: None,
             are_applications_unreadable: false,
+            record_failed_at: None,
         });
         Arc::new(Self { name: name.to_owned(), state, heard: Mutex::default(), journal })
     }
@@ -112,12 +116,13 @@ impl Trouble {
         self.heard.lock().has_vanished_unrecorded(uid)
     }
 
-    /// Returns for how long random faults may have kept the principal from writing its record of originals: since its last write.
-    /// One attempt takes several calls, so many attempts in a row can fail.
+    /// Returns for how long faults may have kept the principal from writing its record of originals: since its last write, if it
+    /// is still backing off after a failure. One attempt takes several calls, so many attempts in a row can fail.
     pub(crate) fn record_failing_for(&self) -> Duration {
-        let has_faults = self.state.lock().rate > 0.0;
+        let failed_at = self.state.lock().record_failed_at;
+        let is_retrying = failed_at.is_some_and(|failed| failed.elapsed() <= RECORDING_TIME);
         match self.heard.lock().recorded_at() {
-            Some(written) if has_faults => written.elapsed(),
+            Some(written) if is_retrying => written.elapsed(),
             Some(_) | None => Duration::ZERO,
         }
     }
@@ -215,6 +220,10 @@ async fn carry_out(
     let fate = if is_forbidden { Fate::Refused(403, "Forbidden") } else { trouble.fate(&method, watch) };
     if method == Method::GET && path.ends_with("/applications") {
         trouble.state.lock().are_applications_unreadable = !matches!(fate, Fate::Well);
+    }
+    let is_for_record = path.ends_with(KNOWN_ORIGINALS) || path.contains("/customresourcedefinitions/");
+    if is_for_record && !matches!(fate, Fate::Well) {
+        trouble.state.lock().record_failed_at = Some(Instant::now());
     }
     let note = |what: &str| trouble.journal.note(&trouble.name, format_args!("{what}: {method} {path}"));
     match fate {

@@ -55,6 +55,8 @@ pub(crate) enum Excuse {
     ApplicationsLost,
     /// The control plane or the cluster went back to a backup, which lacks the request or the note that it was taken.
     Restored,
+    /// The agent may not have noticed the restore of its cluster yet, and may have reported the status of a lost copy.
+    RestoreUnnoticed,
     /// The principal mapped by destination, for which the destinations of simulated users are invalid. Such syncs fail.
     InvalidDestination,
     /// The agent ran in the wrong mode, so Applications may have been replaced by copies from the other side.
@@ -67,7 +69,11 @@ impl Excuse {
     fn allows_repeat(self) -> bool {
         match self {
             Self::ApplicationDeleted | Self::Restored | Self::WrongMode | Self::WrongCluster => true,
-            Self::Terminated | Self::Ignored | Self::ApplicationsLost | Self::InvalidDestination => false,
+            Self::Terminated
+            | Self::Ignored
+            | Self::ApplicationsLost
+            | Self::RestoreUnnoticed
+            | Self::InvalidDestination => false,
         }
     }
 }

@@ -80,10 +80,10 @@ pub(super) async fn restore(
             _ = manifests::apply(world, place, &key, &declared).await;
         }
     }
-    if !restart && !bump {
+    if place != Place::Control && !restart && !bump {
         // Until then, an agent can report the status of a copy that its cluster has lost.
         sleep_until(restored + UNNOTICED).await;
-        world.excuse_operations_at(place, taken, Excuse::Restored);
+        world.excuse_operations_at(place, restored, Excuse::RestoreUnnoticed);
     }
 }
 
