@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::deletion::cascades;
 
-/// The principal records a new original within a second, or after one backoff of up to this long if its API server was away.
+/// The principal records a new original within a second, or after one backoff of up to this long if its API server was down.
 pub(super) const RECORDING_TIME: Duration = Duration::from_secs(60);
 
 /// The kill of a principal.

@@ -621,8 +621,8 @@ impl DeletionRules {
         true
     }
 
-    /// Forgets a copy that is held by a decision which has ended. Call it when the original is back and the agent is away: the
-    /// agent's next comparison finds no difference, so nothing else would end the hold.
+    /// Forgets a copy that is held by a decision which has ended. Call it when the original is back and the agent has not
+    /// connected yet: its first resync finds no difference, so nothing else would end the hold.
     pub(crate) fn forget_outdated_hold(&mut self, copy: &CopyId) {
         let (_, key) = copy;
         let is_outdated = |held: &HeldCopy| held.reason.is_decision() && !self.is_held(&held.uid);

@@ -376,20 +376,20 @@ fn update_takes_cascade_from_owner_and_keeps_local_ones() {
 }
 
 /// Returns a copy as a managed agent writes it.
-fn sealed(uid: &str, path: &str, finalizers: &[&str]) -> Object {
+fn as_written(uid: &str, path: &str, finalizers: &[&str]) -> Object {
     copy_of(uid).with_field("spec", spec(path)).with_finalizers(finalizers).with_checksums(CLUSTER, Digest(7))
 }
 
 #[test]
-fn cascade_that_user_removed_from_copy_stays_away() {
-    let wanted = sealed("a", "first", &[CASCADE]);
+fn cascade_that_user_removed_from_copy_is_not_restored() {
+    let wanted = as_written("a", "first", &[CASCADE]);
     let existing = wanted.with_finalizers(&[HOOK]);
     assert_eq!(CLUSTER.on_state(&existing, &wanted), Decision::Nothing);
 
     let edited = existing.with_field("spec", spec("local"));
     assert_eq!(CLUSTER.on_state(&edited, &wanted), replace(&existing));
 
-    let changed = sealed("a", "second", &[CASCADE]);
+    let changed = as_written("a", "second", &[CASCADE]);
     let updated = changed.with_finalizers(&[HOOK]);
     assert_eq!(CLUSTER.on_state(&existing, &changed), replace(&updated));
     assert_eq!(CLUSTER.on_state(&updated, &changed), Decision::Nothing);
@@ -397,10 +397,10 @@ fn cascade_that_user_removed_from_copy_stays_away() {
 
 #[test]
 fn copy_gets_cascade_that_no_user_removed() {
-    let wanted = sealed("a", "first", &[CASCADE]);
-    let without = sealed("a", "first", &[]);
+    let wanted = as_written("a", "first", &[CASCADE]);
+    let without = as_written("a", "first", &[]);
     let held = held_spec::hold(&without, spec("earlier"));
-    let of_earlier_original = sealed("old", "first", &[CASCADE]).with_finalizers(&[]);
+    let of_earlier_original = as_written("old", "first", &[CASCADE]).with_finalizers(&[]);
     let with_other_policy = wanted.with_finalizers(&[BACKGROUND]);
     for existing in [without, held, of_earlier_original, with_other_policy] {
         assert_eq!(CLUSTER.on_state(&existing, &wanted), replace(&wanted), "{existing:?}");
