@@ -13,6 +13,7 @@ use tiphys_model::argocd::annotation;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Event, Kind, Mode, Object, ResourceKey};
 use tiphys_rules::sync::annotations;
+use tiphys_rules::sync::operations::{self, Requested};
 use tiphys_rules::sync::outbox::{Acked, Item, Key};
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::pump::Outgoing;
@@ -86,10 +87,9 @@ impl Requests {
             .lock()
             .get_mut(key)
             .is_some_and(|delivery| std::mem::take(&mut delivery.is_crossed));
-        // An Application that leads to no agent still gets statuses. Its request is not sent, so none of them can answer it.
         if is_crossed
             && let Some(application) = self.inventory.application_store().get(key)
-            && self.inventory.agent_running(&application).is_some()
+            && self.is_sent(&application)
         {
             self.outbound.ensure_operation_id(&application);
             if can_be_asked(agent) {
@@ -134,6 +134,16 @@ impl Requests {
             || agent.state::<Unanswered>().deliveries.lock().get(key).is_some_and(|delivery| status.acks_before < delivery.ack)
             // Another principal delivers the requests, so this one cannot know.
             || agent.is_elsewhere()
+            // An ID does not prove that the operation has left the control plane.
+            || existing.is_some_and(|existing| {
+                matches!(operations::requested(existing), Requested::WithId(_)) && !self.is_sent(existing)
+            })
+    }
+
+    /// Returns false if an Application leads to no agent, as with the label `ignore-sync`. It may still get statuses, but its
+    /// requests are not sent, so no newer status would answer them.
+    fn is_sent(&self, application: &Object) -> bool {
+        self.inventory.agent_running(application).is_some()
     }
 
     /// Forgets an Application's requests. Call it after a status that has seen all of them.

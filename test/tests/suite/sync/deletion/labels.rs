@@ -7,6 +7,8 @@ use tiphys_admin::held_deletion::Reason;
 use tiphys_kube::kinds;
 use tiphys_model::Kind;
 use tiphys_model::argocd::label;
+use tiphys_rules::sync::operations;
+use tiphys_rules::sync::ownership::Decision;
 
 use super::stage::{AGENT, APPLICATIONS, RESOURCES, Stage};
 use crate::harness::fleet::{Fleet, merge};
@@ -37,11 +39,25 @@ async fn ignore_sync_label_holds_resources_until_removed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sync_of_excluded_application_waits_until_it_is_sent() {
+    assert_sync_waits_for_label(json!({"sync": {"revision": "requested"}})).await;
+}
+
+/// A request gets its ID before it is sent, so the label can come in between.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sync_of_excluded_application_waits_even_with_an_id() {
+    let requested = json!({"metadata": {"name": "plain"}, "operation": {"sync": {"revision": "requested"}}});
+    let decision = operations::assign_id(&serde_json::from_value(requested).unwrap(), None, "one");
+    let Decision::Replace(with_id) = decision else { panic!("the request got no ID: {decision:?}") };
+    assert_sync_waits_for_label(with_id.data["operation"].clone()).await;
+}
+
+/// Asserts that an `operation` on an excluded Application outlasts its statuses, and is sent when the label is removed.
+async fn assert_sync_waits_for_label(operation: Value) {
     let stage = Stage::managed().await;
     let (originals, copies) = (stage.originals(), stage.copies());
     merge(&originals, "plain", json!({"metadata": {"labels": {label::IGNORE_SYNC: "true"}}})).await;
     stage.until_listed(&[Reason::Ignored]).await;
-    merge(&originals, "plain", json!({"operation": {"sync": {"revision": "requested"}}})).await;
+    merge(&originals, "plain", json!({"operation": operation})).await;
 
     for health in ["Degraded", "Healthy"] {
         merge(&copies, "plain", json!({"status": {"health": {"status": health}}})).await;
