@@ -87,7 +87,7 @@ impl DeletionController {
                 DeletionRequest { copy: copy.clone(), uid: question.uid.clone(), cause, budget, leaf: None };
             self.ledger.with(|state| state.rules.request(deletion, clock::now()));
         } else if state == OriginalState::Live {
-            self.ledger.with(|state| state.rules.forget_outdated_hold(copy));
+            self.ledger.with(|state| state.rules.release_restored(copy, &question.uid));
         }
     }
 

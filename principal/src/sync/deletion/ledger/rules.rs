@@ -621,13 +621,11 @@ impl DeletionRules {
         true
     }
 
-    /// Forgets a copy that is held by a decision which has ended. Call it when the original is back and the agent has not
-    /// connected yet: its first resync finds no difference, so nothing else would end the hold.
-    pub(crate) fn forget_outdated_hold(&mut self, copy: &CopyId) {
-        let (_, key) = copy;
-        let is_outdated = |held: &HeldCopy| held.reason.is_decision() && !self.is_held(&held.uid);
-        if key.kind.info().counted == Counted::Objects && self.held.get(copy).is_some_and(is_outdated) {
-            self.held.remove(copy);
+    /// Ends the held deletion of a copy whose original with this UID is back, while its agent has not connected yet. The agent's
+    /// first resync finds no difference, so no acknowledgement would end the hold.
+    pub(crate) fn release_restored(&mut self, copy: &CopyId, uid: &SourceUid) {
+        if self.held.get(copy).is_some_and(|held| held.uid == *uid && held.reason.is_decision()) {
+            self.release_copy(copy);
         }
     }
 

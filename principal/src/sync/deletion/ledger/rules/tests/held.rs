@@ -75,26 +75,30 @@ fn copy_joins_only_the_hold_on_its_own_original() {
 }
 
 #[test]
-fn hold_for_absent_agent_ends_with_its_decision() {
-    let mut rules = rules(Some(0));
-    let copy = deletion("edge", 1).copy;
-    rules.delete(deletion("edge", 1), second(0));
-    decide(&mut rules, second(0));
-    rules.forget_outdated_hold(&copy);
-    assert_eq!(reasons(&rules), [TooMany]);
+fn restore_ends_the_hold_even_before_its_decision() {
+    for is_decided_first in [true, false] {
+        let mut rules = rules(Some(0));
+        rules.delete(deletion("edge", 1), second(0));
+        if is_decided_first {
+            decide(&mut rules, second(0));
+        }
+        rules.original_changed(&object(1), false, true, second(0));
+        if !is_decided_first {
+            decide(&mut rules, second(0));
+        }
+        assert_eq!(reasons(&rules), [TooMany], "{is_decided_first}");
 
-    rules.original_changed(&object(1), false, true, second(1));
-    rules.forget_outdated_hold(&copy);
-    assert_eq!(reasons(&rules), []);
+        rules.release_restored(&deletion("edge", 1).copy, &uid(1));
+        assert_eq!(reasons(&rules), [], "{is_decided_first}");
+        assert!(!rules.is_held(&uid(1)), "{is_decided_first}");
+    }
 }
 
 #[test]
-fn holds_without_a_decision_on_one_object_are_not_outdated() {
-    let copies = [(deletion("edge", 1).copy, OtherMode), (map("edge", "keys", 1).copy, TooMany)];
-    for (copy, reason) in copies {
-        let mut rules = rules(None);
-        rules.held.add(copy.clone(), uid(1), None, reason, second(0));
-        rules.forget_outdated_hold(&copy);
+fn restore_keeps_refusals_and_holds_of_other_originals() {
+    for (reason, restored) in [(OtherMode, 1), (TooMany, 2)] {
+        let mut rules = DeletionRules { held: one_held("edge", 1, reason, None), ..rules(None) };
+        rules.release_restored(&deletion("edge", 1).copy, &uid(restored));
         assert_eq!(reasons(&rules), [reason]);
     }
 }
