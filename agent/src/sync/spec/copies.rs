@@ -104,7 +104,8 @@ impl Copies {
     /// Reacts to a change of a resource that the control plane owns: reverts it if it differs from the desired state, and reports
     /// an Application's new status. A change from the first list (`is_listed`) is not reported, because the resync covers it.
     ///
-    /// A copy that appears without a desired state, as after a restart, becomes the desired state itself.
+    /// A copy that appears without a desired state becomes the desired state itself. That happens after a restart, and when
+    /// another replica creates a copy or adopts an object.
     fn copy_changed(&self, kind: Kind, change: &Change, is_listed: bool) {
         let reconciler = &self.outbound.reconciler;
         let key = change.object().key(kind);
@@ -113,7 +114,7 @@ impl Copies {
         match change {
             Change::Applied { old, new } => {
                 let is_new = old.is_none();
-                if is_new {
+                if old.as_ref().is_none_or(|old| old.source_uid().is_none()) {
                     let visible = reconciler.rules.preserved.hide(new);
                     assume_desired(&mut reconciler.mirror.lock(), kind, &visible);
                 }

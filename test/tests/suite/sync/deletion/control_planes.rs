@@ -2,13 +2,15 @@
 
 use kube::ResourceExt as _;
 use kube::api::PostParams;
+use serde_json::json;
 use tiphys_admin::held_deletion::Reason;
 use tiphys_model::Kind;
+use tiphys_model::object::SOURCE_UID;
 
 use super::argocd::{CASCADE, delete_application};
 use super::stage::{AGENT, OTHER, RESOURCES, Stage, application_with, create_resources, project};
 use crate::fleet::registry::follow_remedy;
-use crate::harness::fleet::{Cluster, Fleet, create_namespace, delete, source_uid};
+use crate::harness::fleet::{Cluster, Fleet, create_namespace, delete, merge, source_uid};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_empty_control_plane_deletes_nothing() {
@@ -33,6 +35,20 @@ async fn new_empty_control_plane_deletes_nothing() {
     stage.until_held(0, Reason::UnknownOriginal).await;
     stage.until_followed().await;
     stage.assert_cluster_unchanged().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copy_adopted_by_another_replica_is_held_without_original() {
+    let mut stage = Stage::managed().await;
+    stage.copies().create(&PostParams::default(), &application_with("adopted", &[])).await.unwrap();
+    let adoption = json!({"metadata": {"annotations": {SOURCE_UID: "lost"}}});
+    merge(&stage.copies(), "adopted", adoption).await;
+    stage.fleet.until_quiet().await;
+
+    // The agent keeps running, because at its start it takes over all copies anyway.
+    stage.fleet.kill_principal();
+    stage.fleet.start_principal().await;
+    stage.until_listed(&[Reason::UnknownOriginal]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
