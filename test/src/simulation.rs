@@ -64,8 +64,9 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(150);
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(240);
 /// Interval at which the operator repairs by hand, from then on, while the two sides still differ.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(90);
-/// Interval between two comparisons of both sides.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between two comparisons of both sides. It does not divide the resync interval, or every comparison could find a
+/// resync's message in an outbox.
+const CHECK_INTERVAL: Duration = Duration::from_millis(4_700);
 /// Both sides must agree for this long: more than two resync intervals.
 const REST: Duration = Duration::from_secs(30);
 
