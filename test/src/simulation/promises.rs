@@ -96,7 +96,7 @@ pub(crate) async fn differences(world: &World) -> anyhow::Result<Vec<String>> {
                 .map(|(key, _)| (world.name_of(Place::Cluster(index)), key.name.clone())),
         );
         status_is_argocds(world, index, &cluster, &mut found);
-        declarations(world, Place::Cluster(index), &cluster, &mut found);
+        declarations(world, Place::Cluster(index), &cluster, &kept, &mut found);
         let handle = world.agents.get(index).and_then(|slot| slot.lock().as_ref()?.handle.clone());
         match handle {
             None => found.push(format!("agent {} does not run", agent.name)),
@@ -109,7 +109,7 @@ pub(crate) async fn differences(world: &World) -> anyhow::Result<Vec<String>> {
             Some(_) => {}
         }
     }
-    declarations(world, Place::Control, &control, &mut found);
+    declarations(world, Place::Control, &control, &kept, &mut found);
     // After a restore, the clusters and the control plane may disagree about deletions. A cluster that connected as
     // another agent may have confirmed a deletion by mistake. Of two replicas of an agent, the one that is cut off restores
     // the copy during its deletion, without the finalizer that deletes the workload.
@@ -157,14 +157,17 @@ async fn kept_holds(world: &World, found: &mut Vec<String>) -> anyhow::Result<Ve
     Ok(kept)
 }
 
-/// Checks that the resources declared by users exist and are unchanged.
-fn declarations(world: &World, place: Place, view: &View, found: &mut Vec<String>) {
+/// Checks that the resources declared by users exist and are unchanged. One that an agent has adopted stays a copy while its
+/// deletion is among the `kept` holds.
+fn declarations(world: &World, place: Place, view: &View, kept: &[HeldDeletion], found: &mut Vec<String>) {
     let ledger = world.ledger.lock();
     let name = world.name_of(place);
+    let is_kept = |object: &Object| kept.iter().any(|held| object.source_uid().as_ref() == Some(&held.uid));
     for ((_, key), declared) in ledger.declared.iter().filter(|((at, _), _)| *at == place) {
         match view.objects.get(key) {
             None if went_with_its_copy(world, place, key.kind) => {}
             None => found.push(format!("{key} at {name} was not deleted by its owner, but is gone")),
+            Some(object) if is_kept(object) => {}
             Some(object) => {
                 let there = Declared::of(key.kind, object);
                 if there != *declared {
