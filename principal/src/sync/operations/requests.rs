@@ -119,7 +119,8 @@ impl Requests {
         }
     }
 
-    /// Returns true if the `status` event may have left the cluster before a request on the Application arrived there.
+    /// Returns true if the `status` event may have left the cluster before a request on the Application arrived there, or if
+    /// that request is not sent.
     pub(crate) fn may_be_older(
         &self,
         agent: &Agent,
