@@ -86,8 +86,21 @@ impl DeletionController {
             let deletion =
                 DeletionRequest { copy: copy.clone(), uid: question.uid.clone(), cause, budget, leaf: None };
             self.ledger.with(|state| state.rules.request(deletion, clock::now()));
-        } else if state == OriginalState::Live {
-            self.ledger.with(|state| state.rules.release_restored(copy, &question.uid));
+        } else {
+            self.release_if_restored(copy);
+        }
+    }
+
+    /// Ends the held deletion of a copy whose agent has not connected since this process started, if the original is back and
+    /// belongs to that agent. Its first resync finds no difference, so no acknowledgement would end the hold.
+    pub(super) fn release_if_restored(&self, copy: &CopyId) {
+        let (agent, key) = copy;
+        let Some(stored) = self.inventory.store(key.kind).get(key) else { return };
+        let original = self.inventory.as_restricted(key.kind, &stored);
+        // Only the agent can tell whether it gets an optional kind.
+        let must_have_copy = !key.kind.is_optional() && self.inventory.belongs_to(key.kind, &original, agent);
+        if must_have_copy && !original.is_deleting() {
+            self.ledger.with(|state| state.rules.release_decided(copy, &original.origin_uid()));
         }
     }
 

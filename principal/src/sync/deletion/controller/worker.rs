@@ -177,11 +177,11 @@ impl DeletionController {
 
             // While this was decided, the original may have come back, and the agent may have acknowledged it. Then
             // only a new question ends the hold.
-            let original = match self.inventory.agents().get(&agent) {
-                Some(known_agent) => self.inventory.original_for(&known_agent, &key),
-                None => self.inventory.store(key.kind).get(&key).filter(|original| !original.is_deleting()),
+            let Some(known_agent) = self.inventory.agents().get(&agent) else {
+                self.release_if_restored(&(agent, key));
+                continue;
             };
-            let Some(original) = original else { continue };
+            let Some(original) = self.inventory.original_for(&known_agent, &key) else { continue };
             let is_rightly_held = reason.is_decision() && original.is_deleting();
             if !is_rightly_held {
                 self.ledger.ask_about_seen(&agent, &original, key.kind);

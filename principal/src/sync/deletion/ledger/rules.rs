@@ -621,9 +621,8 @@ impl DeletionRules {
         true
     }
 
-    /// Ends the held deletion of a copy whose original with this UID is back, while its agent has not connected yet. The agent's
-    /// first resync finds no difference, so no acknowledgement would end the hold.
-    pub(crate) fn release_restored(&mut self, copy: &CopyId, uid: &SourceUid) {
+    /// Like [`Self::release_copy`], but only if a decision about the original with this UID holds the copy.
+    pub(crate) fn release_decided(&mut self, copy: &CopyId, uid: &SourceUid) {
         if self.held.get(copy).is_some_and(|held| held.uid == *uid && held.reason.is_decision()) {
             self.release_copy(copy);
         }

@@ -10,7 +10,7 @@ use tiphys_test::installation::resources;
 
 use super::argocd::{CASCADE, delete_application};
 use super::stage::{AGENT, Stage, application_with, project};
-use crate::harness::fleet::{Fleet, create_namespace, delete, merge};
+use crate::harness::fleet::{Cluster, Fleet, create_namespace, delete, merge};
 
 /// The default of `--deletion-limit`.
 const LIMIT: usize = 25;
@@ -68,6 +68,33 @@ async fn copy_of_a_new_original_leaves_an_outdated_list() {
     stage.fleet.kill_principal();
     merge(&maps, CONFIG_MAP, list).await;
     merge(&maps, KNOWN_ORIGINALS, record).await;
+    stage.fleet.start_principal().await;
+    stage.until_listed(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restored_original_leaves_the_list_without_its_agent() {
+    let folder = tempfile::tempdir().unwrap();
+    let (file, backup) = (folder.path().join("control"), folder.path().join("backup"));
+    let mut fleet = Stage::prepare(Cluster::on_disk(&file).await.unwrap(), &[]).await;
+    fleet.deletion_limit = Some(0);
+    let mut stage = Stage::start(fleet).await;
+    stage.fleet.until_quiet().await;
+    std::fs::copy(&file, &backup).unwrap();
+    delete_application(&stage.originals(), "plain", Some(CASCADE)).await;
+    stage.until_listed(&[Reason::TooMany]).await;
+    stage.fleet.kill_agent(AGENT);
+    stage.fleet.kill_principal();
+
+    // As if the deletion had been decided just after the restore.
+    let restored = Cluster::on_disk(&backup).await.unwrap();
+    let maps = |control: &Cluster| resources(&control.client(), Kind::GpgKey, Some(&stage.fleet.namespace));
+    for name in [CONFIG_MAP, KNOWN_ORIGINALS] {
+        let decided = maps(&stage.fleet.control).get(name).await.unwrap();
+        merge(&maps(&restored), name, decided.data).await;
+    }
+    stage.fleet.control = restored;
+    assert_eq!(stage.held().await.total, 1);
     stage.fleet.start_principal().await;
     stage.until_listed(&[]).await;
 }

@@ -88,7 +88,7 @@ fn restore_ends_the_hold_even_before_its_decision() {
         }
         assert_eq!(reasons(&rules), [TooMany], "{is_decided_first}");
 
-        rules.release_restored(&deletion("edge", 1).copy, &uid(1));
+        rules.release_decided(&deletion("edge", 1).copy, &uid(1));
         assert_eq!(reasons(&rules), [], "{is_decided_first}");
         assert!(!rules.is_held(&uid(1)), "{is_decided_first}");
     }
@@ -98,7 +98,7 @@ fn restore_ends_the_hold_even_before_its_decision() {
 fn restore_keeps_refusals_and_holds_of_other_originals() {
     for (reason, restored) in [(OtherMode, 1), (TooMany, 2)] {
         let mut rules = DeletionRules { held: one_held("edge", 1, reason, None), ..rules(None) };
-        rules.release_restored(&deletion("edge", 1).copy, &uid(restored));
+        rules.release_decided(&deletion("edge", 1).copy, &uid(restored));
         assert_eq!(reasons(&rules), [reason]);
     }
 }
