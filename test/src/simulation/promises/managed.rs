@@ -1,7 +1,7 @@
 //! Managed mode: the cluster has the resources declared at the control plane, which shows their status.
 
 use serde_json::{Value, json};
-use tiphys_admin::held_deletion::HeldDeletion;
+use tiphys_admin::held_deletion::{HeldDeletion, Reason};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Kind, Object, ResourceKey};
 
@@ -83,14 +83,18 @@ pub(super) fn differences(
             application.namespace == agent.name.as_str()
                 && object.at(&["spec", "project"]) == Some(&json!(key.name))
         };
+        let hold = kept.iter().find(|held| held.agent == agent.name && held.uid == source);
         if key.kind == Kind::AppProject && control.of(Kind::Application).any(is_named) {
-            if original.is_some() {
+            // An Application that begins to use `default` does not close it, so a copy that is held for a CRD stays as it is.
+            let is_left_as_held =
+                key.name == "default" && hold.is_some_and(|held| held.reason == Reason::DefinitionDeleted);
+            if original.is_some() && !is_left_as_held {
                 let destinations = copy.at(&["spec", "destinations"]);
                 same("the destinations", key, Some(&json!([])), destinations, found);
             }
             continue;
         }
-        if kept.iter().any(|held| held.agent == agent.name && held.uid == source) {
+        if hold.is_some() {
             continue;
         }
         found.push(format!("{key} at agent {} is a copy of nothing that it should have", agent.name));
