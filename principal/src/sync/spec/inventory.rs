@@ -280,8 +280,13 @@ impl Inventory {
     /// Returns the original with this key if it exists, the agent supports its kind, and must have a copy of it. An AppProject
     /// comes with the restrictions of its global projects. An original that is being deleted is returned too.
     pub(crate) fn original_for(&self, agent: &Agent, key: &ResourceKey) -> Option<Arc<Object>> {
+        self.original_belonging_to(&agent.name, key).filter(|_| agent.knows(key.kind))
+    }
+
+    /// Like [`Self::original_for`], for an agent that may not have connected yet. It may not support the kind.
+    pub(crate) fn original_belonging_to(&self, agent: &AgentName, key: &ResourceKey) -> Option<Arc<Object>> {
         let original = self.as_restricted(key.kind, &self.stores.of(key.kind).get(key)?);
-        (agent.knows(key.kind) && self.belongs_to(key.kind, &original, &agent.name)).then_some(original)
+        self.belongs_to(key.kind, &original, agent).then_some(original)
     }
 
     /// Returns true if the agent must have a copy of the original with this key, unless that is an Application that is

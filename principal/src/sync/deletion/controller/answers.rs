@@ -95,11 +95,11 @@ impl DeletionController {
     /// belongs to that agent. Its first resync finds no difference, so no acknowledgement would end the hold.
     pub(super) fn release_if_restored(&self, copy: &CopyId) {
         let (agent, key) = copy;
-        let Some(stored) = self.inventory.store(key.kind).get(key) else { return };
-        let original = self.inventory.as_restricted(key.kind, &stored);
         // Only the agent can tell whether it gets an optional kind.
-        let must_have_copy = !key.kind.is_optional() && self.inventory.belongs_to(key.kind, &original, agent);
-        if must_have_copy && !original.is_deleting() {
+        if !key.kind.is_optional()
+            && let Some(original) = self.inventory.original_belonging_to(agent, key)
+            && !original.is_deleting()
+        {
             self.ledger.with(|state| state.rules.release_decided(copy, &original.origin_uid()));
         }
     }
