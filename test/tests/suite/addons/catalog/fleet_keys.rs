@@ -221,6 +221,28 @@ async fn deleted_map_above_the_limit_waits_for_a_person() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn returned_map_stays_held_while_its_agents_are_away() {
+    let mut fleet = with_maps(&[("large", LIMIT + 1), ("other", 1)]).await;
+    let label = |value: Value| json!({"metadata": {"labels": {FLEET_KEYS: value}}});
+    merge(&maps(&fleet.control), "large", label(Value::Null)).await;
+    until_held(&fleet, &["large"], Reason::TooMany).await;
+    for agent in AGENTS {
+        fleet.kill_agent(agent);
+    }
+    fleet.kill_principal();
+
+    // The map is back with its UID. Only the agents can tell that it would still remove their keys.
+    set_keys(&fleet, "large", 1).await;
+    merge(&maps(&fleet.control), "large", label("true".into())).await;
+    fleet.start_principal().await;
+
+    // The principal has looked at its holds before it records this map.
+    let later = create(&fleet.control, &fleet_map("later", 1)).await;
+    fleet.until_recorded(&later).await;
+    until_held(&fleet, &["large"], Reason::TooMany).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn edit_above_the_limit_waits_each_time() {
     let mut fleet = with_maps(&[("web", 30)]).await;
     // No principal sees the state before the edit.

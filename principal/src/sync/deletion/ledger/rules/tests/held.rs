@@ -95,6 +95,33 @@ fn restore_ends_the_hold_even_before_its_decision() {
 }
 
 #[test]
+fn hold_that_a_lagging_replica_ends_is_decided_again() {
+    // The informer of the starting replica still shows this many of the three deleted originals.
+    for unseen in 1..=3 {
+        let mut first = rules(Some(2));
+        for original in 1..=3 {
+            first.delete(deletion("edge", original), second(0));
+        }
+        assert_eq!(decide(&mut first, second(0)), 0);
+
+        let mut lagging = DeletionRules::new(Some(2));
+        lagging.load(Some(DeletionRecord::read(&first.record.entries())), &[], &[], false, second(1));
+        for original in 1..=unseen {
+            let copy = deletion("edge", original).copy;
+            lagging.held.add(copy.clone(), uid(original), None, TooMany, second(0));
+            lagging.release_decided(&copy, &uid(original));
+            assert!(!lagging.is_held(&uid(original)));
+        }
+
+        for original in 1..=unseen {
+            lagging.delete(deletion("edge", original), second(30));
+        }
+        assert_eq!(decide(&mut lagging, second(31)), 0, "{unseen}");
+        assert!((1..=3).all(|original| lagging.is_held(&uid(original))), "{unseen}");
+    }
+}
+
+#[test]
 fn restore_keeps_refusals_and_holds_of_other_originals() {
     for (reason, restored) in [(OtherMode, 1), (TooMany, 2)] {
         let mut rules = DeletionRules { held: one_held("edge", 1, reason, None), ..rules(None) };
