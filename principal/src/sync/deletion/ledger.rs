@@ -315,7 +315,7 @@ impl DeletionLedger {
     }
 
     /// Returns the UIDs of the originals of an agent's held copies.
-    pub(super) fn held_originals(&self, agent: &AgentName) -> BTreeSet<SourceUid> {
+    pub(crate) fn held_originals(&self, agent: &AgentName) -> BTreeSet<SourceUid> {
         let state = self.state.lock();
         state.rules.held.of_agent(agent).map(|(_, held)| held.uid.clone()).collect()
     }

@@ -194,8 +194,8 @@ impl Outbound {
     /// Has `DeletionController` send the agent an AppProject that excludes its cluster, without destinations, if one of its
     /// Applications names that project.
     ///
-    /// With it, Argo CD on the cluster reports the same error as it would at the control plane. The project `default` is
-    /// left out, because each cluster has its own. Nothing happens for an agent without the feature `ExcludingProjects`.
+    /// With it, Argo CD on the cluster reports the same error as it would at the control plane. A held copy is always closed
+    /// this way. A new one needs the feature `ExcludingProjects`, and is never made of `default`: each cluster has its own.
     pub(crate) fn ask_about_excluding_project(&self, agent: &Agent, name: &str) {
         let is_excluding = |project: &Arc<Object>| {
             let rule = self.inventory.missing_rule(Kind::AppProject, project, &agent.name);
@@ -203,10 +203,11 @@ impl Outbound {
                 && !self.inventory.is_mirror(Kind::AppProject, project)
                 && self.inventory.is_needed(name, &agent.name)
         };
-        if name != DEFAULT_PROJECT
-            && agent.has(Feature::ExcludingProjects)
-            && let Some(project) = self.inventory.project(name).filter(is_excluding)
-        {
+        let may_be_sent = |project: &Arc<Object>| {
+            (name != DEFAULT_PROJECT && agent.has(Feature::ExcludingProjects))
+                || self.ledger.held_originals(&agent.name).contains(&project.origin_uid())
+        };
+        if let Some(project) = self.inventory.project(name).filter(may_be_sent).filter(is_excluding) {
             self.ledger.ask_about_seen(&agent.name, &project, Kind::AppProject);
         }
     }

@@ -85,11 +85,10 @@ pub(super) fn differences(
         };
         let hold = kept.iter().find(|held| held.agent == agent.name && held.uid == source);
         if key.kind == Kind::AppProject && control.of(Kind::Application).any(is_named) {
-            // A copy that is held for a deleted CRD is closed only when an Application that is sent begins to use it, and
-            // `default` not even then.
+            // A copy that is held for a deleted CRD is closed only when an Application that is sent begins to use it.
             let mut sent = control.of(Kind::Application).filter(|(_, application)| !is_ignored(application));
-            let is_left_as_held = hold.is_some_and(|held| held.reason == Reason::DefinitionDeleted)
-                && (key.name == "default" || !sent.any(is_named));
+            let is_left_as_held =
+                hold.is_some_and(|held| held.reason == Reason::DefinitionDeleted) && !sent.any(is_named);
             if original.is_some() && !is_left_as_held {
                 let destinations = copy.at(&["spec", "destinations"]);
                 same("the destinations", key, Some(&json!([])), destinations, found);

@@ -5,13 +5,13 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::api::{DeleteParams, DynamicObject, PostParams};
 use kube::{Api, Resource as _, ResourceExt as _};
 use serde_json::json;
-use tiphys_admin::held_deletion::{CONFIG_MAP, KNOWN_ORIGINALS, Reason};
+use tiphys_admin::held_deletion::{CONFIG_MAP, HeldDeletion, KNOWN_ORIGINALS, Reason};
 use tiphys_kube::kinds;
 use tiphys_model::Kind;
 
 use super::super::spec::refusals::Gate;
 use super::argocd::{CASCADE, delete_application};
-use super::stage::{AGENT, APPLICATIONS, Stage, application_with, create_resources};
+use super::stage::{AGENT, APPLICATIONS, Stage, application_with, create_resources, project};
 use crate::harness::fleet::{Fleet, merge};
 
 const LIMIT: usize = 6;
@@ -220,4 +220,35 @@ async fn projects_of_deleted_definition_stay_open() {
     definitions.delete("appprojects.argoproj.io", &DeleteParams::default()).await.unwrap();
     stage.until_listed(&[Reason::DefinitionDeleted, Reason::NoProject]).await;
     assert_eq!(copies.get("shop").await.unwrap().data["spec"], before);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn held_default_project_closes_when_it_is_used() {
+    let stage = Stage::managed().await;
+    let definitions: Api<CustomResourceDefinition> = Api::all(stage.fleet.control.client());
+    const NAME: &str = "appprojects.argoproj.io";
+    let definition = definitions.get(NAME).await.unwrap();
+    definitions.delete(NAME, &DeleteParams::default()).await.unwrap();
+    install(&definitions, definition).await;
+
+    let projects = stage.fleet.at_control(Kind::AppProject, AGENT);
+    let copies = stage.fleet.at_cluster(Kind::AppProject, AGENT);
+    let mut default = project();
+    default.metadata.name = Some("default".to_owned());
+    Fleet::until("the definition", async || projects.list(&Default::default()).await.ok()).await;
+    projects.create(&PostParams::default(), &default).await.unwrap();
+    Fleet::until_is(&copies, "default", "copied", |_| true).await;
+
+    // So soon after the CRD has changed, the deletion of the withdrawn copy is held.
+    let exclude = json!({"spec": {"destinations": [{"name": "elsewhere", "namespace": "*"}]}});
+    merge(&projects, "default", exclude).await;
+    let is_held = |held: &HeldDeletion| held.name == "default" && held.reason == Reason::DefinitionDeleted;
+    Fleet::until("the hold", async || stage.held().await.held.into_iter().find(is_held)).await;
+    // The first comparison after the hold asks about the copy again, and later ones do not.
+    stage.fleet.until_counted_twice(AGENT, "tiphys_agent_resync_rounds_total").await;
+    stage.fleet.until_quiet().await;
+
+    merge(&stage.originals(), "plain", json!({"spec": {"project": "default"}})).await;
+    let is_closed = |copy: &DynamicObject| copy.data["spec"]["destinations"] == json!([]);
+    Fleet::until_is(&copies, "default", "without destinations", is_closed).await;
 }
