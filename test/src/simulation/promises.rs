@@ -162,7 +162,13 @@ async fn kept_holds(world: &World, found: &mut Vec<String>) -> anyhow::Result<Ve
 fn declarations(world: &World, place: Place, view: &View, kept: &[HeldDeletion], found: &mut Vec<String>) {
     let ledger = world.ledger.lock();
     let name = world.name_of(place);
-    let is_kept = |object: &Object| kept.iter().any(|held| object.source_uid().as_ref() == Some(&held.uid));
+    let agent = match place {
+        Place::Control => None,
+        Place::Cluster(index) => world.plan.agents.get(index).map(|agent| &agent.name),
+    };
+    let is_kept = |object: &Object| {
+        kept.iter().any(|held| Some(&held.agent) == agent && object.source_uid().as_ref() == Some(&held.uid))
+    };
     for ((_, key), declared) in ledger.declared.iter().filter(|((at, _), _)| *at == place) {
         match view.objects.get(key) {
             None if went_with_its_copy(world, place, key.kind) => {}
