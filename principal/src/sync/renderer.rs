@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use tiphys_core::process::clock;
-use tiphys_model::argocd::overlay::{is_superseded_message, split};
+use tiphys_model::argocd::overlay::{Failure, FailureKind, is_superseded_message, split};
 use tiphys_model::argocd::{annotation, field};
 use tiphys_model::event::{Payload, newest_change};
 use tiphys_model::object::ObjectExt as _;
@@ -272,6 +272,18 @@ impl SyncTopic {
         } else {
             metrics.count_refused(&self.agent.name, item.label(), key.kind);
             self.report_refusal(key.kind, object, reason);
+            if matches!(item, Item::Operation(_)) {
+                self.fail_refused_sync(key, object, reason);
+            }
+        }
+    }
+
+    /// Fails the sync of `sent` if users still wait for it. No event repeats it, so it would otherwise end without a result.
+    fn fail_refused_sync(&self, key: &ResourceKey, sent: &Object, reason: &str) {
+        let Some(present) = self.sync.inventory.application_store().get(key) else { return };
+        if operations::requested(&present) == operations::requested(sent) {
+            let detail = format!("its agent has refused it: {reason}");
+            self.sync.statuses.fail_sync(&present, Failure { kind: FailureKind::NotSent, detail });
         }
     }
 

@@ -222,6 +222,9 @@ fn excuse_operations(world: &World, mistake: &Mistake, began: Instant) {
     for (index, agent) in world.plan.agents.iter().enumerate() {
         let excuse = match mistake {
             Mistake::PrincipalMapping => Excuse::InvalidDestination,
+            Mistake::AgentMapping(wrong) if *wrong == index && !agent.knows_endings() => {
+                Excuse::UnservedNamespace
+            }
             Mistake::Mode(wrong) if *wrong == index => Excuse::WrongMode,
             Mistake::Certificate(wrong, name) if *wrong == index || *name == agent.name => {
                 Excuse::WrongCluster

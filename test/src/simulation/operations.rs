@@ -59,6 +59,8 @@ pub(crate) enum Excuse {
     RestoreUnnoticed,
     /// The principal mapped by destination, for which the destinations of simulated users are invalid. Such syncs fail.
     InvalidDestination,
+    /// An agent of an earlier release mapped by destination, and so refused the Applications. Their syncs fail.
+    UnservedNamespace,
     /// The agent ran in the wrong mode, so Applications may have been replaced by copies from the other side.
     WrongMode,
     /// Another cluster connected under the agent's name, or the agent under another name.
@@ -73,7 +75,8 @@ impl Excuse {
             | Self::Ignored
             | Self::ApplicationsLost
             | Self::RestoreUnnoticed
-            | Self::InvalidDestination => false,
+            | Self::InvalidDestination
+            | Self::UnservedNamespace => false,
         }
     }
 }

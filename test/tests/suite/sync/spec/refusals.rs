@@ -441,8 +441,8 @@ async fn application_waits_for_a_definition_of_its_source() {
     Fleet::until_is(&there, "app", "no reason", |app| !conditions(app).contains("lacks")).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deletion_of_refused_application_ends() {
+/// Starts a fleet, and creates the Application `app` in a namespace that its agent does not serve.
+async fn fleet_with_unserved_application() -> (Fleet, Api<DynamicObject>) {
     let clusters = [("agent".to_owned(), Cluster::embedded())].into();
     let mut fleet = Fleet::prepare(Cluster::embedded(), clusters, &[], 16 << 20).await;
     fleet.by_destination = true;
@@ -455,8 +455,25 @@ async fn deletion_of_refused_application_ends() {
     app.metadata.finalizers = Some(vec!["resources-finalizer.argocd.argoproj.io".to_owned()]);
     there.create(&PostParams::default(), &app).await.unwrap();
     fleet.until_quiet().await;
+    (fleet, there)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletion_of_refused_application_ends() {
+    let (_fleet, there) = fleet_with_unserved_application().await;
     delete(&there, "app").await;
     Fleet::until_gone(&there, "app").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sync_that_the_agent_refuses_fails_with_its_reason() {
+    let (_fleet, there) = fleet_with_unserved_application().await;
+    merge(&there, "app", json!({"operation": {"sync": {}}})).await;
+    let is_over = |app: &DynamicObject| app.data["operation"].is_null();
+    let ended = Fleet::until_is(&there, "app", "the end of the sync", is_over).await;
+    let state = &ended.data["status"]["operationState"];
+    assert_eq!(state["phase"], "Error");
+    assert!(state["message"].to_string().contains("--allowed-namespaces"), "{state}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
