@@ -311,8 +311,15 @@ impl Mirrors {
             return;
         }
         let agent = agent_of_copy(kind, object).and_then(|name| self.inventory.agents().get(&name));
-        let is_late = agent.is_some_and(|agent| agent.mode == Mode::Managed)
-            && self.inventory.reconciler().mirror.lock().get(&object.key(kind)).is_none();
+        if !agent.is_some_and(|agent| agent.mode == Mode::Managed) {
+            return;
+        }
+        let is_late = match self.inventory.reconciler().mirror.lock().get(&object.key(kind)) {
+            None => true,
+            Some(Desired::Present(_)) => false,
+            // The cache may have had an earlier copy with this name when the agent connected.
+            Some(Desired::Absent(deletion)) => !deletion.is_about(object),
+        };
         if is_late {
             self.remove_shown_copy(kind, object);
         }

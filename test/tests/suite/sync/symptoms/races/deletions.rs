@@ -9,7 +9,7 @@ use tiphys_model::{Event, EventKind, Kind, Mode, Target};
 
 use super::valve::{Traffic, Valve};
 use super::{AGENT, APP, FOREIGN, applications, create, create_project, is_about, prepare};
-use crate::harness::fleet::{Fleet, delete, merge};
+use crate::harness::fleet::{Fleet, application, delete, merge};
 use crate::harness::raw_agent::Raw;
 use crate::sync::spec::refusals::Gate;
 
@@ -123,6 +123,25 @@ async fn late_copy_of_deleted_original_goes_without_agent() {
     // For the principal, this is a late event with a valid checksum.
     (copy.metadata.uid, copy.metadata.resource_version) = (None, None);
     control.create(&PostParams::default(), &copy).await.unwrap();
+    Fleet::until_gone(&control, APP).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copy_from_autonomous_mode_goes_although_it_was_replaced() {
+    let (mut fleet, valve) = (prepare(Mode::Managed).await, Valve::default());
+    fleet.as_principal = Some(valve.connect(&fleet.control, Traffic::Writes));
+    fleet.start_all().await;
+    fleet.until_quiet().await;
+    valve.close();
+    let (_, control) = applications(&fleet);
+    let marks = [(annotation::SOURCE_UID, "first"), (annotation::CHECKSUMS, "any")];
+    let mut copy = application(APP, "main");
+    copy.metadata.annotations = Some(marks.map(|(key, value)| (key.into(), value.into())).into());
+    control.create(&PostParams::default(), &copy).await.unwrap();
+    valve.until_waited_for().await;
+    // The deletion that waits at the valve is about the first original.
+    merge(&control, APP, json!({"metadata": {"annotations": {annotation::SOURCE_UID: "second"}}})).await;
+    valve.open();
     Fleet::until_gone(&control, APP).await;
 }
 
