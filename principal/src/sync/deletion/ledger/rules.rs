@@ -217,7 +217,12 @@ impl DeletionRules {
 
     /// Replaces the record in memory with the one that was just read, and applies the unwritten changes of this process
     /// on top. `read` is `None` if the stored record is missing.
+    ///
+    /// A copy that is held for an unknown original is asked about again if another principal has recorded that original.
     pub(crate) fn learn(&mut self, read: Option<DeletionRecord>, now: Timestamp) {
+        let mut unknown =
+            self.held.matching(|_, held| held.reason == Reason::UnknownOriginal && !self.knows(&held.uid));
+
         // A record without `since` has no decisions: it was lost, or a principal of an earlier release has written it.
         let has_decisions = read.as_ref().is_some_and(|record| record.since.is_some());
         // Decisions of other principals that this one never read may be lost too, so the record is complete only from now.
@@ -240,6 +245,9 @@ impl DeletionRules {
             self.revision += 1;
         }
         self.change(&unwritten);
+
+        unknown.retain(|(_, held)| self.knows(&held.uid));
+        self.ask_about(unknown);
     }
 
     /// Applies changes to the record in memory, which then has to be written.

@@ -128,6 +128,24 @@ fn read_merges_the_changes_of_two_principals() {
 }
 
 #[test]
+fn held_copy_is_asked_about_once_its_original_is_known() {
+    let mut other = started_from(empty_record());
+    see(&mut other, &object(1));
+    let stored = write(&mut other);
+    let mut rules = started_from(empty_record());
+    for original in [1, 2] {
+        let copy = deletion("edge", original).copy;
+        rules.held.add(copy, uid(original), None, Reason::UnknownOriginal, second(0));
+    }
+
+    for expected in [vec![uid(1)], Vec::new()] {
+        rules.learn(Some(stored.clone()), second(0));
+        let asked: Vec<_> = rules.take_questions().into_values().map(|question| question.uid).collect();
+        assert_eq!(asked, expected);
+    }
+}
+
+#[test]
 fn lost_record_is_rewritten_and_complete_from_then_on() {
     let mut first = started_from(record_with_holds(&[1]));
     see(&mut first, &object(2));
