@@ -47,6 +47,10 @@ impl Workloads {
 
     /// Records that users deleted an Application. `cascade`: with its resources.
     pub(crate) fn delete(&mut self, object: &Object, cascade: bool) {
+        // The agent may have adopted the Application since Argo CD last deployed it.
+        for workload in self.running.values_mut().filter(|workload| workload.uid == object.uid()) {
+            workload.origin = object.origin_uid().0;
+        }
         if cascade {
             self.cascaded.insert(object.uid().to_owned());
         } else {
