@@ -40,6 +40,11 @@ impl Losses {
         self.deleted.remove(original);
     }
 
+    /// Begins a new count, in which the deletions so far are missing.
+    pub(crate) fn forget(&mut self) {
+        *self = Self::default();
+    }
+
     /// Records the removal of an Application's workload. Returns a violation if there are more than `limit` at once in its AppProject.
     pub(crate) fn lose(&mut self, application: &Object, limit: Option<usize>) -> Option<String> {
         let (limit, original, removed) = (limit?, application.source_uid()?.0, Instant::now());

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
+use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::DeleteParams;
@@ -12,11 +13,13 @@ use tiphys_model::argocd::PRINCIPAL_IDENTITY;
 use tokio::time::sleep;
 
 use super::super::sides;
-use super::super::world::{NAMESPACE, World};
+use super::super::world::{NAMESPACE, World, began};
 use super::restore;
 
 /// Time until people notice that agents are refused.
 const NOTICED: Duration = Duration::from_secs(20);
+/// A record that is created so soon after the control plane cannot be told from its first one, and so begins a new count.
+const FIRST_START: SignedDuration = SignedDuration::from_secs(30);
 
 /// The names of all ConfigMaps of the registry of agents begin with this text.
 pub(super) const REGISTRY: &str = "tiphys-agents-";
@@ -39,6 +42,10 @@ pub(super) async fn lose(world: &Arc<World>, config_map: &str, restart: bool, rn
         is_gone |= maps.delete(&name, &DeleteParams::default()).await.is_ok();
     }
     note_loss(world, config_map);
+    let is_young = world.now().duration_since(began()) < FIRST_START;
+    if restart && is_young && config_map == held_deletion::KNOWN_ORIGINALS {
+        world.ledger.lock().losses.forget();
+    }
     let what = if is_gone { "delete" } else { "miss" };
     world.journal.note("people", format_args!("{what} ConfigMap {config_map}"));
     if config_map == PRINCIPAL_IDENTITY {
