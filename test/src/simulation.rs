@@ -243,7 +243,8 @@ async fn await_agreement(world: &Arc<World>) -> anyhow::Result<Agreement> {
     loop {
         sleep(CHECK_INTERVAL).await;
         // Agents of earlier releases compare only when they start.
-        if Instant::now() >= restart && agreed.is_none() {
+        // The last comparison must not find one of them stopped, or its report would name that as a violation.
+        if Instant::now() >= restart && restart < calm + AGREEMENT_TIMEOUT && agreed.is_none() {
             restart += RESTART_INTERVAL;
             sides::restart_agents_that_do_not_compare(world);
         }
