@@ -191,7 +191,12 @@ impl User<'_> {
         self.ledger.delete(&object, way);
         if let Some(finalizers) = way.finalizers(&object) {
             let patch = json!({"metadata": {"uid": object.uid(), "finalizers": finalizers}});
-            if self.merge(api, name, patch).await?.is_none() {
+            let patched = match api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await {
+                // Kubernetes refuses a new finalizer if somebody else has begun the deletion since the object was read.
+                Err(kube::Error::Api(status)) if status.code == 422 => None,
+                result => done(result)?,
+            };
+            if patched.is_none() {
                 return Ok(false);
             }
         }
