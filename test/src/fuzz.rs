@@ -144,6 +144,10 @@ pub fn path(bytes: &[u8]) {
         Named::Resource(at) => {
             let [root, group] = if at.group.is_empty() { ["/api", ""] } else { ["/apis/", &at.group] };
             let mut plain = format!("{root}{group}/{}", at.version);
+            // Without this segment, a resource with the same name would take its place.
+            if ["watch", "proxy"].contains(&request.verb) {
+                plain = format!("{plain}/{}", request.verb);
+            }
             if !at.namespace.is_empty() {
                 plain = format!("{plain}/namespaces/{}", at.namespace);
             }
