@@ -274,6 +274,24 @@ mod tests {
     }
 
     #[test]
+    fn look_remembers_that_the_copy_has_deployed_by_itself() {
+        let pinned = application(&commit('1'), "old");
+        let ahead = held_spec::hold_for_rollout(&pinned, application(&commit('2'), "").data["spec"].clone());
+        let noted = held_spec::note_followed_before_look(&pinned);
+        for (case, purpose, copy, expected) in [
+            ("on the branch", "look", &application("main", "old"), true),
+            ("ahead of the rollout", "look", &ahead, true),
+            ("noted before", "look", &noted, true),
+            ("under a pin", "look", &pinned, false),
+            ("no look", "step", &ahead, false),
+        ] {
+            let mut wanted = application("main", "new");
+            wanted.annotate(annotation::ROLLOUT_PIN, purpose);
+            assert_eq!(looks_after_following(&wanted, copy), expected, "{case}");
+        }
+    }
+
+    #[test]
     fn manual_sync_that_has_not_begun_is_kept() {
         for (is_dry_run, expected) in [(false, Some('2')), (true, None)] {
             let mut wanted = application(&commit('1'), "new");

@@ -470,3 +470,24 @@ impl Dependent {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn spec(targets: [&str; 2]) -> Spec {
+        let source =
+            |target| json!({"repoURL": "https://git.example.com/shop.git", "targetRevision": target});
+        let application = json!({"metadata": {}, "spec": {"sources": targets.map(source)}});
+        Spec::of_application(&serde_json::from_value(application).unwrap())
+    }
+
+    #[test]
+    fn pin_in_place_moves_only_the_sources_that_it_has_pinned() {
+        let [first, second, third] = ["1", "2", "3"].map(|digit| digit.repeat(40));
+        let pin = PinInPlace { followed: spec(["main", "values"]), pinned: spec([&first, "values"]) };
+        assert_eq!(pin.moved_to(&spec([&second, &third])).targets(), [second.as_str(), "values"]);
+    }
+}

@@ -116,6 +116,12 @@ mod tests {
     }
 
     #[test]
+    fn post_delete_hooks_are_told_from_other_finalizers() {
+        assert!(has_post_delete(&with_finalizers(&[CASCADE[0], POST_DELETE])));
+        assert!(!has_post_delete(&with_finalizers(&[CASCADE[0], HOOKS[0]])));
+    }
+
+    #[test]
     fn cascade_omits_hooks_and_other_operators() {
         let object = with_finalizers(&[POST_DELETE, CASCADE[2], "example.com/theirs"]);
         assert_eq!(cascade(&object), [CASCADE[2]]);

@@ -86,6 +86,16 @@ fn only_a_following_dependent_can_be_followed() {
 }
 
 #[test]
+fn following_dependent_needs_a_ready_dependency_not_rest() {
+    let unready = Standing { unready: Some(Wait::Moment), ..db(BRANCH, 2) };
+    for (dependency, expected) in [(unsettled(db(BRANCH, 2)), 2), (unready, 1)] {
+        let mut dependent = following(web(BRANCH));
+        step(&mut dependent, None, &[&dependency]);
+        assert_eq!(given(&mut dependent).targets(), [commit(expected)]);
+    }
+}
+
+#[test]
 fn dependency_that_leaves_holds_unless_its_dependent_leaves() {
     let mut edited = web(BRANCH);
     edited.data["spec"]["source"]["path"] = json!("1");
