@@ -1,6 +1,7 @@
 //! Builds the events for an agent when they are sent, and takes their acknowledgements.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
@@ -133,13 +134,9 @@ impl SyncTopic {
     /// Gives up an item that would start or terminate an operation which users do not mean any more, or which a rollout refuses,
     /// and returns true then. `queued` is the Application as it was when the item entered the outbox, which may be days ago.
     fn drop_if_too_late(&self, key: &ResourceKey, item: &Item<Outgoing>, queued: &Object) -> bool {
-        let present = || self.sync.inventory.application_store().get(key);
         match item {
             Item::Operation(_) => {
-                let Some(present) = present() else { return true };
-                if operations::requested(&present) != operations::requested(queued) {
-                    return true;
-                }
+                let Some(present) = self.still_requesting(key, queued) else { return true };
                 if self.agent.mode == Mode::Managed
                     && let Some(why) = self.sync.inventory.holds().sync_refusal(&self.agent.name, &present)
                 {
@@ -154,7 +151,8 @@ impl SyncTopic {
             }
             // Such an agent would terminate whichever operation runs after the outage, or in the place of a queued one.
             Item::Terminate(_) if !self.agent.has(Feature::OperationNames) => {
-                present().is_some_and(|present| split(&present).1.covers_report())
+                let present = self.sync.inventory.application_store().get(key);
+                present.is_some_and(|present| split(&present).1.covers_report())
             }
             Item::Terminate(_)
             | Item::Withdraw(_)
@@ -162,6 +160,12 @@ impl SyncTopic {
             | Item::State { .. }
             | Item::Request(_) => false,
         }
+    }
+
+    /// Returns the Application as it is now, if it still requests the operation that `earlier` has.
+    fn still_requesting(&self, key: &ResourceKey, earlier: &Object) -> Option<Arc<Object>> {
+        let present = self.sync.inventory.application_store().get(key)?;
+        (operations::requested(&present) == operations::requested(earlier)).then_some(present)
     }
 
     /// Returns the object for an event: the original as the agent may see it, with the operation that the item is about.
@@ -280,8 +284,7 @@ impl SyncTopic {
 
     /// Fails the sync of `sent` if users still wait for it. No event repeats it, so it would otherwise end without a result.
     fn fail_refused_sync(&self, key: &ResourceKey, sent: &Object, reason: &str) {
-        let Some(present) = self.sync.inventory.application_store().get(key) else { return };
-        if operations::requested(&present) == operations::requested(sent) {
+        if let Some(present) = self.still_requesting(key, sent) {
             let detail = format!("its agent has refused it: {reason}");
             self.sync.statuses.fail_sync(&present, Failure { kind: FailureKind::NotSent, detail });
         }
