@@ -51,7 +51,7 @@ says() { # PATTERN COMMAND..., whether it succeeds or not
 
 # Runs commands that tiphys has printed, with files of this machine in the place of downloads.
 paste_commands() { # TEXT
-  local text=${1/https:\/\/raw.githubusercontent.com\/argoproj\/argo-cd\/v3.4.3\/manifests/$scratch}
+  local text=${1/https:\/\/raw.githubusercontent.com\/argoproj\/argo-cd\/v$ARGOCD_VERSION\/manifests/$scratch}
   # The binary of a release names charts that are published only after this test.
   [ -z "${TIPHYS_AGENT_CHART:-}" ] || text=${text//"${TIPHYS_AGENT_CHART%/*}"/manifests/helm}
   echo "$text"

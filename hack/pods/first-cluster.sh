@@ -20,6 +20,12 @@ first_ca=$(ca)
 setting=$(grep '^server: ' docs/src/first-cluster.md)
 tiphys validate principal | grep -F "$setting"
 release_argocd "$setting"
+if [[ $ARGOCD_VERSION == 3.[23].* ]]; then
+  step "the manual's step for a controller that cannot skip the agents' clusters"
+  # Redis keeps this tree while the controller is away.
+  eventually has_tree_and_logs existing
+  hub scale statefulset argocd-application-controller --replicas 0
+fi
 follow first-cluster '[34]\.'
 step "the guide takes $commands commands, and both Applications have their trees and logs"
 [ "$commands" -eq 3 ]

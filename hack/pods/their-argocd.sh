@@ -7,7 +7,7 @@ make_argocd_chart() {
   local chart=$scratch/argo-cd
   mkdir -p "$chart/templates"
   echo '{apiVersion: v2, name: argo-cd, version: 1.0.0}' >"$chart/Chart.yaml"
-  hub label --local --filename "$scratch/install.yaml" app.kubernetes.io/version=v3.4.3 --output json >"$scratch/install.json"
+  hub label --local --filename "$scratch/install.yaml" "app.kubernetes.io/version=v$ARGOCD_VERSION" --output json >"$scratch/install.json"
   jq 'select(.kind == "CustomResourceDefinition")' "$scratch/install.json" | hub apply --server-side --filename -
   jq -r 'select(.kind != "CustomResourceDefinition")
     | if .kind == "Service" or .kind == "Deployment" then .metadata.name |= "cd-" + . else . end
