@@ -21,8 +21,8 @@ setting=$(grep '^server: ' docs/src/first-cluster.md)
 tiphys validate principal | grep -F "$setting"
 release_argocd "$setting"
 if [[ $ARGOCD_VERSION == 3.[23].* ]]; then
-  step "the manual's step for a controller that cannot skip the agents' clusters"
-  # Redis keeps this tree while the controller is away.
+  step "argo-cd-setup: stop a controller that cannot skip the agents' clusters"
+  # The later checks need this tree in Redis, and only the controller writes it.
   eventually has_tree_and_logs existing
   hub scale statefulset argocd-application-controller --replicas 0
 fi
