@@ -5,6 +5,7 @@ use jiff::Timestamp;
 use tiphys_admin::applications::{ApplicationList, ApplicationRow, RevisionUse, short_revision};
 use tiphys_core::process::clock;
 use tiphys_model::argocd::SyncStatus;
+use tiphys_model::text::abridged;
 
 use crate::failure::Failure;
 use crate::operator::selection::Labels;
@@ -113,7 +114,7 @@ fn table(rows: &[ApplicationRow], format: Format, now: Timestamp) -> Table {
     for row in rows {
         let mut cells = cells(row, format, now).to_vec();
         if is_wide {
-            cells.extend([row.namespace.clone(), row.project.clone(), row.images.join(",")]);
+            cells.extend([row.namespace.clone(), abridged(&row.project), abridged(&row.images.join(","))]);
         }
         cells.push(messages(row, format).join("; "));
         table.row(cells);
@@ -148,7 +149,7 @@ fn with_messages(table: &str, rows: &[ApplicationRow], now: Timestamp) -> String
     lines.join("\n")
 }
 
-/// Returns a row's cells for the [`COLUMNS`].
+/// Returns a row's cells for the [`COLUMNS`]. They are shortened, because one long cell widens all rows.
 fn cells(row: &ApplicationRow, format: Format, now: Timestamp) -> [String; 7] {
     [
         row.name.clone(),
@@ -159,6 +160,7 @@ fn cells(row: &ApplicationRow, format: Format, now: Timestamp) -> [String; 7] {
         row.since.map_or_else(|| "-".to_owned(), |since| output::age(since, now)),
         deployed(row, now).unwrap_or_else(|| "-".to_owned()),
     ]
+    .map(|cell| abridged(&cell))
 }
 
 /// Describes the last change, as in `9be04d7 → 4f2a9c1 by alice, 14m ago`.

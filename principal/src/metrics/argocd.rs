@@ -7,15 +7,15 @@ use std::sync::Arc;
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use tiphys_core::process::metrics::{Error, Register};
-use tiphys_core::process::options::without_credentials;
 use tiphys_model::argocd::{
     Application, ApplicationSpec, Condition, HealthStatus, Operation, OperationPhase, Source, SourceHydrator,
     SyncStatus, normalize_git_url,
 };
 use tiphys_model::object::ObjectExt as _;
+use tiphys_model::text::without_credentials;
 use tiphys_model::{AgentName, Object};
 
-use super::family::Family;
+use super::family::{Family, label_value};
 use super::sync_counts::SyncCounts;
 use crate::fleet::registry::AgentRegistry;
 use crate::routing::applications::AgentApplications;
@@ -211,8 +211,9 @@ impl Scrape {
                 continue;
             }
             let names = registry.clusters().names(&name);
+            let server = names.server.as_deref().map(server_label);
             // A copied cluster Secret may still have the URL of another, and no series may be repeated.
-            if let Some(server) = &names.server
+            if let Some(server) = &server
                 && urls.insert(server.clone())
             {
                 let version = registry.entry(&name).versions.kubernetes;
@@ -226,7 +227,7 @@ impl Scrape {
                     self.objects.add(&[server], counts.resources_count as f64);
                 }
             }
-            servers.insert(name, names.server.unwrap_or_default());
+            servers.insert(name, server.unwrap_or_default());
         }
         servers
     }
@@ -243,7 +244,7 @@ impl Scrape {
                 [object.namespace(), object.name(), application.spec().project()];
             let server = match reported.get(&agent) {
                 Some(server) => server,
-                None => &source.agents.clusters().names(&agent).server.unwrap_or_default(),
+                None => &server_label(&source.agents.clusters().names(&agent).server.unwrap_or_default()),
             };
             let mut counts = BTreeMap::new();
             if let Some(totals) = totals {
@@ -319,11 +320,13 @@ fn repository_label(spec: ApplicationSpec<'_>) -> String {
     let candidates =
         [sources.multiple().next(), spec.source_hydrator().map(SourceHydrator::dry_source), sources.single()];
     let url = candidates.into_iter().flatten().find_map(repo_url_if_present).unwrap_or_default();
-    if url.starts_with("http") {
-        normalize_git_url(&without_credentials(url))
-    } else {
-        normalize_git_url(url)
-    }
+    // A query can have a token. It is removed last, because a password can have a question mark.
+    let url = without_credentials(url);
+    normalize_git_url(url.split('?').next().unwrap_or_default())
+}
+
+fn server_label(url: &str) -> String {
+    label_value(&without_credentials(url)).to_owned()
 }
 
 /// Returns a source's URL. Unlike [`Source::repo_url`], this tells an absent URL from an empty one.
@@ -338,7 +341,40 @@ fn type_if_present(condition: Condition<'_>) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
+
+    /// Returns the series of `argocd_app_info` for an Application with this spec.
+    fn info_of(spec: &Value) -> String {
+        let labels = ["a", "b", "c", "d", "repo", "e", "f", "g", "h", "i"];
+        let mut info = Family::gauge("info", "help", &labels).unwrap();
+        let mut conditions = Family::gauge("conditions", "help", &labels[..4]).unwrap();
+        let object = serde_json::from_value(json!({"metadata": {"name": "shop"}, "spec": spec})).unwrap();
+        set_application(&mut info, &mut conditions, &object, "");
+        prometheus::TextEncoder.encode_to_string(&[info.finish()]).unwrap()
+    }
+
+    #[test]
+    fn repository_label_has_no_credentials() {
+        for (url, expected) in [
+            ("oci://bot:hidden@example.com/shop", "oci://***@example.com/shop"),
+            ("https://bot:hid/d?en@example.com/Shop.git?token=hidden", "https://***@example.com/shop"),
+            ("bot:hidden@example.com:team/shop.git", "***@example.com/team/shop"),
+            ("git@example.com:team/shop.git", "git@example.com/team/shop"),
+            ("ssh://git@example.com/team/shop.git", "git@example.com/team/shop"),
+        ] {
+            let text = info_of(&json!({"source": {"repoURL": url}}));
+            assert!(text.contains(&format!("repo=\"{expected}\"")), "{text}");
+        }
+    }
+
+    #[test]
+    fn long_fields_of_a_spec_make_short_labels() {
+        let long = "ä".repeat(500_000);
+        let spec = json!({"project": long, "source": {"repoURL": long}, "destination": {"namespace": long}});
+        assert!(info_of(&spec).len() < 2000);
+    }
 
     #[test]
     fn exported_labels_have_argo_cds_names() {

@@ -5,6 +5,14 @@ use std::collections::HashMap;
 use prometheus::core::Desc;
 use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType};
 
+/// Longer values of labels are cut, because users and autonomous clusters choose them. The name of any object fits.
+const MAX_LABEL_BYTES: usize = 512;
+
+/// Returns a text as it appears in a label.
+pub(super) fn label_value(text: &str) -> &str {
+    &text[..text.floor_char_boundary(MAX_LABEL_BYTES)]
+}
+
 #[derive(Clone)]
 pub(super) struct Family {
     pub(super) description: Desc,
@@ -29,7 +37,7 @@ impl Family {
         let pair = |(name, value): (&String, &&str)| {
             let mut pair = LabelPair::default();
             pair.set_name(name.clone());
-            pair.set_value((*value).to_owned());
+            pair.set_value(label_value(value).to_owned());
             pair
         };
         let mut pairs: Vec<LabelPair> =

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::io;
+use std::ops::Range;
 
 const BYTE_ORDER_MARK: &str = "\u{FEFF}";
 
@@ -102,6 +103,67 @@ pub fn abridged(message: &str) -> String {
     format!("{head}…{tail}")
 }
 
+/// Replaces the user name and password of each URL in a text by `***`, whatever its scheme, and also without one, as in
+/// `USER:PASSWORD@HOST:PATH`. The user of SSH is no secret, and stays unless it has a password.
+///
+/// People write passwords without escaping them, so these may contain `/`, `@`, quotes and spaces. In doubt, too much is hidden.
+pub fn without_credentials(text: &str) -> String {
+    let mut cleaned = String::with_capacity(text.len());
+    // The position in `cleaned` of credentials that a space has interrupted.
+    let mut interrupted = None;
+    for word in text.split_inclusive(char::is_whitespace) {
+        let Some(at_sign) = last_at_sign(word) else {
+            interrupted = interrupted.or(unfinished_credentials(word).map(|start| cleaned.len() + start));
+            cleaned.push_str(word);
+            continue;
+        };
+        if let Some(start) = interrupted.take() {
+            cleaned.replace_range(start.., "***");
+            cleaned.push_str(&word[at_sign..]);
+        } else if let Some(range) = credentials(&word[..at_sign]) {
+            cleaned.extend([&word[..range.start], "***", &word[range.end..]]);
+        } else {
+            cleaned.push_str(word);
+        }
+    }
+    cleaned
+}
+
+/// Returns the position of the last `@` that does not introduce the digest of an image or chart.
+fn last_at_sign(word: &str) -> Option<usize> {
+    word.rmatch_indices('@').map(|(at, _)| at).find(|at| !word[*at..].starts_with("@sha256:"))
+}
+
+/// Finds the credentials in the part of a word that precedes its last `@`.
+fn credentials(head: &str) -> Option<Range<usize>> {
+    let Some((scheme, rest)) = head.split_once("://") else {
+        let start = head.find(char::is_alphanumeric)?;
+        return head.contains(':').then_some(start..head.len());
+    };
+    let start = head.len() - rest.len();
+    if rest.contains(':') {
+        return Some(start..head.len());
+    }
+    if scheme.ends_with("ssh") {
+        return None;
+    }
+    // A user without a password is often a token. After a `/`, the last `@` belongs to the path.
+    let length = match rest.split_once('/') {
+        Some((authority, _)) => authority.rfind('@')?,
+        None => rest.len(),
+    };
+    Some(start..start + length)
+}
+
+/// Returns where the credentials begin in a word such as `https://USER:PASS`, in which something else than a port follows the colon.
+fn unfinished_credentials(word: &str) -> Option<usize> {
+    let (_, rest) = word.split_once("://")?;
+    let authority = rest.split(['/', '?']).next()?;
+    let (host, port) = authority.split_once(':')?;
+    let is_password = !host.starts_with('[') && port.contains(char::is_alphabetic);
+    is_password.then_some(word.len() - rest.len())
+}
+
 /// Writes a number with its noun in singular or plural, such as `1 error` and `2 errors`.
 pub fn counted(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
@@ -159,7 +221,42 @@ mod tests {
         assert_eq!(abridged(&short), short);
     }
 
+    #[test]
+    fn credentials_of_any_url_are_hidden() {
+        for (text, expected) in [
+            ("oci://bot:hidden@registry/shop@sha256:ab", "oci://***@registry/shop@sha256:ab"),
+            ("https://token@example.com/a@v1 is down", "https://***@example.com/a@v1 is down"),
+            ("https://token@example.com", "https://***@example.com"),
+            ("ssh://git:hidden@example.com:22/a", "ssh://***@example.com:22/a"),
+            ("clone 'git:hidden@example.com:a/b.git'", "clone '***@example.com:a/b.git'"),
+            ("parse \"https://ada:my old key@host\": bad", "parse \"https://***@host\": bad"),
+            ("redis://:hidden@a and nats://b:c@d", "redis://***@a and nats://***@d"),
+        ] {
+            assert_eq!(without_credentials(text), expected);
+            assert_eq!(without_credentials(expected), expected);
+        }
+    }
+
+    #[test]
+    fn text_without_credentials_is_unchanged() {
+        for text in [
+            "git@example.com:a/b.git and ssh://git@example.com:22/a",
+            "https://example.com/a@v1",
+            "oci://registry:5000/shop@sha256:ab nginx:1.25@sha256:ab",
+            "https://example.com:8443: refused for ada@example.com",
+            "https://proxy:9090?agentName=edge and http://[fe80::a]:80 of ada@example.com",
+        ] {
+            assert_eq!(without_credentials(text), text);
+        }
+    }
+
     proptest! {
+        #[test]
+        fn password_of_any_characters_is_hidden(scheme in "(https|oci|ssh)://", password in "[!-~äß]{0,30}") {
+            let cleaned = without_credentials(&format!("get {scheme}ada:{password}@example.com/a: refused"));
+            prop_assert_eq!(cleaned, format!("get {scheme}***@example.com/a: refused"));
+        }
+
         #[test]
         fn bytes_without_byte_order_mark_are_unchanged(bytes in proptest::collection::vec(1_u8..0x80, 0..40)) {
             prop_assert_eq!(&*to_utf8(&bytes), bytes.as_slice());

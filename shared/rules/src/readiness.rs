@@ -12,7 +12,7 @@ use tiphys_model::argocd::{
     self, HealthStatus, OperationPhase, OperationState, ResourceStatus, SyncStatus, annotation,
 };
 use tiphys_model::object::ObjectExt as _;
-use tiphys_model::text::{is_treacherous, with_cause};
+use tiphys_model::text::{is_treacherous, with_cause, without_credentials};
 
 use crate::pinning::{Digest, Revisions, SourcesFingerprint, Spec};
 use crate::sync::operations::waiting;
@@ -463,20 +463,14 @@ fn cause(message: &str) -> &str {
     message.rsplit_once(" desc = ").map_or(message, |(_, cause)| cause)
 }
 
-/// Makes text from a cluster or a user fit for one line of a terminal: removes the credentials from URLs, replaces control
+/// Makes text from a cluster or a user fit for one line of a terminal: hides the credentials of URLs, replaces control
 /// characters by spaces, and shortens it.
 pub(crate) fn line(text: &str) -> String {
-    // Each part but the first follows a `://`, and so begins with the authority of a URL.
-    let mut parts = text.split_inclusive("://");
-    let first = parts.next().unwrap_or_default();
-    let characters = first.chars().chain(parts.map(without_credentials).flat_map(str::chars));
-    characters.map(|c| if is_treacherous(c) { ' ' } else { c }).take(MAX_MESSAGE).collect()
-}
-
-/// Removes `USER:PASSWORD@` from the start of the text that follows a URL's scheme.
-fn without_credentials(after_scheme: &str) -> &str {
-    let authority = after_scheme.split(['/', ' ']).next().unwrap_or_default();
-    authority.rfind('@').map_or(after_scheme, |at| &after_scheme[at + 1..])
+    without_credentials(text)
+        .chars()
+        .map(|c| if is_treacherous(c) { ' ' } else { c })
+        .take(MAX_MESSAGE)
+        .collect()
 }
 
 #[cfg(test)]
@@ -653,7 +647,7 @@ mod tests {
 
     #[test]
     fn messages_lose_passwords_and_control_characters() {
-        let message = "a@b: https://bob:s3cret@git.example.com/x@y\n\u{202e}ssh://git@host failed";
-        assert_eq!(line(message), "a@b: https://git.example.com/x@y  ssh://host failed");
+        let message = "a@b: https://bob:s3cret@git.example.com/x\n\u{202e}ssh://git@host failed";
+        assert_eq!(line(message), "a@b: https://***@git.example.com/x  ssh://git@host failed");
     }
 }

@@ -10,12 +10,12 @@ use k8s_openapi::api::core::v1::Namespace;
 use kube::api::{DeleteParams, ObjectMeta, PostParams, Preconditions, PropagationPolicy};
 use kube::core::{Request, Status, request};
 use kube::{Api, Client};
-use tiphys_core::process::options::without_credentials;
 use tiphys_kube::client::{api_message, is_conflict, is_not_found, retry_after};
 use tiphys_kube::kinds;
 use tiphys_kube::write_result::WriteResult;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::resource::{Dependents, Watched};
+use tiphys_model::text::without_credentials;
 use tiphys_model::{Object, ResourceKey};
 use tiphys_rules::sync::ownership::Decision;
 

@@ -17,6 +17,7 @@ use tiphys_core::process::options::{
     self, HostPort, InvalidValue, KeyPair, LogFormat, Logging, Problem, Problems, Roots,
 };
 use tiphys_core::security::join_token::JoinToken;
+use tiphys_model::text::without_credentials;
 use tiphys_net::transport::bus::{Bus, BusOptions};
 use tiphys_runner::{Cpu, Provider, Size};
 use tiphys_runs::runner::SOCKET;
@@ -224,7 +225,7 @@ impl ConfigFile {
 
     /// Returns a problem with a key. It names the variable if the value comes from one, and otherwise the file.
     fn problem(&self, key: &str, what: &str, remedy: impl Into<String>) -> Problem {
-        let what = options::without_credentials(what);
+        let what = without_credentials(what);
         match self.overridden.iter().find(|(overridden, _)| *overridden == key) {
             Some((_, variable)) => Problem::new(format!("${variable}: {what}"), remedy),
             None => Problem::new(format!("{}: {key}: {what}", self.path.display()), remedy),
@@ -608,7 +609,7 @@ fn parse(path: &Path, text: &str) -> Result<BTreeMap<&'static str, String>, Prob
 /// and the connection uses TLS even then.
 fn principal(url: &str) -> Result<HostPort, InvalidValue> {
     let invalid = |what| {
-        let what = options::without_credentials(&format!("{url:?} {what}"));
+        let what = without_credentials(&format!("{url:?} {what}"));
         InvalidValue::new(what, "write https://HOST or https://HOST:PORT")
     };
     let (scheme, rest) = url.split_once("://").unwrap_or(("https", url));

@@ -23,10 +23,7 @@ mod traces;
 pub use argocd::{ArgoCdOptions, ArgoCdService};
 pub use compatibility::{Compatibility, CompatibilityOption, CompatibilityTable, Effect, Kind};
 pub use listen::{HostPort, ListenAddress, check_ports};
-pub use load::{
-    ConfigFile, Loaded, Origin, Setting, join_booleans, lenient, load, load_translated, prepare,
-    without_credentials,
-};
+pub use load::{ConfigFile, Loaded, Origin, Setting, join_booleans, lenient, load, load_translated, prepare};
 pub use logging::{LogFormat, LogLevels, Logging};
 pub use selector::{check_label_selector, check_labels, check_namespace_name, check_selection};
 pub use tiphys_model::value::{InvalidValue, boolean, duration, size};

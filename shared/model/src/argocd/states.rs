@@ -5,6 +5,9 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+/// An unknown word is cut to this many bytes, because a cluster chooses it, and it becomes a column of tables and a label of metrics.
+const MAX_WORD_BYTES: usize = 64;
+
 /// Declares an enum whose variants are spelled as Argo CD spells them.
 macro_rules! words {
     ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident,)* }) => {
@@ -13,7 +16,7 @@ macro_rules! words {
         #[serde(from = "String", into = "String")]
         pub enum $name {
             $($(#[$variant_doc])* $variant,)*
-            /// A word that Tiphys does not know, such as one of a newer Argo CD. It is shown and passed on as it is.
+            /// A word that Tiphys does not know, such as one of a newer Argo CD.
             Other(String),
         }
 
@@ -35,7 +38,7 @@ macro_rules! words {
             fn from(word: &str) -> Self {
                 match word {
                     $(stringify!($variant) => Self::$variant,)*
-                    _ => Self::Other(word.to_owned()),
+                    _ => Self::Other(word[..word.floor_char_boundary(MAX_WORD_BYTES)].to_owned()),
                 }
             }
         }
@@ -111,5 +114,16 @@ impl OperationPhase {
 
     pub fn has_ended(&self) -> bool {
         matches!(self, Self::Succeeded | Self::Failed | Self::Error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_word_is_kept_up_to_its_limit() {
+        assert_eq!(HealthStatus::from("Dormant").as_str(), "Dormant");
+        assert_eq!(HealthStatus::from("ä".repeat(500_000)).as_str(), "ä".repeat(32));
     }
 }

@@ -11,6 +11,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command};
 use serde_json::{Map, Value};
+use tiphys_model::text::without_credentials;
 use tiphys_model::value::{self, InvalidValue};
 
 use super::{Problem, Problems};
@@ -475,24 +476,6 @@ fn check_value(command: &mut Command, arg: &Arg, long: &str, value: &OsStr) -> R
 fn hide_secret(arg: &Arg, invalid: InvalidValue) -> InvalidValue {
     let message = if is_secret(arg) { "the value has the wrong form".to_owned() } else { invalid.message };
     InvalidValue { message, ..invalid }
-}
-
-/// Hides the user name and password of each URL in a message: the text between `//` and `@` becomes `***`.
-pub fn without_credentials(text: &str) -> String {
-    let mut parts = text.split("//");
-    let mut cleaned = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        cleaned.push_str("//");
-        let end_of_url = part.find(|c: char| c.is_whitespace() || c == '"').unwrap_or(part.len());
-        match part[..end_of_url].rfind('@') {
-            Some(at_sign) => {
-                cleaned.push_str("***");
-                cleaned.push_str(&part[at_sign..]);
-            }
-            None => cleaned.push_str(part),
-        }
-    }
-    cleaned
 }
 
 /// Returns true if the value of an option must not be shown. Such options are declared with `hide_env_values`.

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 use async_nats::ServerAddr;
 use clap::{ArgAction, Args};
-use tiphys_core::process::options::{Problem, without_credentials};
+use tiphys_core::process::options::Problem;
+use tiphys_model::text::without_credentials;
 
 use super::Bus;
 

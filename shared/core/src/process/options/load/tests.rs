@@ -289,7 +289,6 @@ fn password_in_address_is_hidden() {
     for problem in problems.0 {
         assert!(problem.message.contains("\"redis://***@redis:6379\""), "{}", problem.message);
     }
-    assert_eq!(without_credentials("see https://a.example.com/b"), "see https://a.example.com/b");
 }
 
 #[test]
