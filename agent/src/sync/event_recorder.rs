@@ -1,6 +1,7 @@
 //! Kubernetes Events about resources in this cluster.
 
 use tiphys_kube::event_recorder::{Event, EventRecorder, Regarding};
+use tiphys_model::causes::outline;
 use tiphys_model::{Kind, Object};
 use tiphys_sync::reconciler::Reverted;
 
@@ -23,9 +24,11 @@ impl ResourceEventRecorder {
         (self.0.clone(), Event::warning("TakenOver", "Adopt", note))
     }
 
-    /// Records on the local object `here` that the agent has refused a change from the control plane.
+    /// Records on the local object `here` that the agent has refused a change from the control plane. `why` may quote the
+    /// change, so the Event has only its outline.
     pub(super) fn record_refusal(&self, kind: Kind, here: &Object, why: &str) {
-        let note = format!("a change from the control plane was refused: {why}");
+        let note =
+            format!("a change from the control plane was refused: {}; see the principal's log", outline(why));
         self.0.record(
             Regarding::object(kind, here),
             Event::warning("ControlPlaneRefused", "Synchronize", &note),

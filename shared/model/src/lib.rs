@@ -8,6 +8,7 @@ pub mod argocd;
 pub mod cache_key;
 mod cache_value;
 pub mod catalog;
+pub mod causes;
 pub mod cluster;
 pub mod cluster_claims;
 pub mod cluster_facts;

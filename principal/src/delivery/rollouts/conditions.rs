@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use tiphys_core::process::clock;
 use tiphys_kube::event_recorder::Event;
 use tiphys_model::argocd::condition;
+use tiphys_model::causes::outline;
 use tiphys_model::text::{counted, joined};
 use tiphys_rules::rollouts::report::{Report, Stage};
 
@@ -64,7 +65,8 @@ impl Writer<'_> {
             && ready_message(&status) != ready_message(&object.status)
         {
             tracing::warn!(rollout = report.name, problem = problem.message, "a rollout is not ready");
-            self.rollouts.record_event(&report.name, Event::warning("NotReady", "Roll", &problem.message));
+            let note = format!("{}; see the condition Ready", outline(&problem.message));
+            self.rollouts.record_event(&report.name, Event::warning("NotReady", "Roll", &note));
         }
     }
 }

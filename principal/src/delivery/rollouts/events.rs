@@ -2,6 +2,8 @@
 //! it.
 
 use tiphys_kube::event_recorder::{Event, Regarding};
+use tiphys_model::causes::outline;
+use tiphys_model::text::with_cause;
 use tiphys_rules::rollouts::record::{Change, Mode, Phase, Proposal, State};
 
 use super::Rollouts;
@@ -10,8 +12,9 @@ impl Rollouts {
     /// Reports the steps between two states of a rollout to Kafka, in the log and as Events.
     pub(super) fn announce(&self, rollout: &str, old: &State, new: &State) {
         self.publish_steps(rollout, old, new);
-        for Step { reason, note } in steps(old, new) {
-            tracing::info!(rollout, reason, "{note}");
+        for Step { reason, note, cause } in steps(old, new) {
+            tracing::info!(rollout, reason, "{}", with_cause(&note, &cause));
+            let note = with_cause(&note, &outline(&cause));
             let is_warning = matches!(reason, "Rejected" | "RolledBack" | "Halted" | "Hotfix");
             let event = if is_warning { Event::warning } else { Event::normal };
             self.record_event(rollout, event(reason, "Roll", &note));
@@ -30,11 +33,17 @@ impl Rollouts {
 struct Step {
     reason: &'static str,
     note: String,
+    /// Why a change has stopped. It may end with an error of Argo CD, which stays out of the Event.
+    cause: String,
 }
 
 impl Step {
     fn new(reason: &'static str, note: impl Into<String>) -> Self {
-        Self { reason, note: note.into() }
+        Self { reason, note: note.into(), cause: String::new() }
+    }
+
+    fn because(self, cause: &str) -> Self {
+        Self { cause: cause.to_owned(), ..self }
     }
 }
 
@@ -48,7 +57,7 @@ fn steps(old: &State, new: &State) -> Vec<Step> {
     if let Some(reason) = &new.halt
         && old.halt.is_none()
     {
-        steps.push(Step::new("Halted", format!("no further latecomer gets the accepted change: {reason}")));
+        steps.push(Step::new("Halted", "no further latecomer gets the accepted change").because(reason));
     }
     let Some(change) = &new.change else { return steps };
 
@@ -115,11 +124,13 @@ fn phase_step(change: &Change) -> Option<Step> {
         Phase::Open => None,
         Phase::Accepted => Some(Step::new("Accepted", format!("change {number} is accepted: {summary}"))),
         Phase::Rejected if change.is_superseded => {
-            Some(Step::new("Superseded", format!("change {number} has ended: {reason}")))
+            Some(Step::new("Superseded", format!("change {number} has ended")).because(reason))
         }
-        Phase::Rejected => Some(Step::new("Rejected", format!("change {number} is rejected: {reason}"))),
-        Phase::RolledBack => {
-            Some(Step::new("RolledBack", format!("change {number} is rejected and rolled back: {reason}")))
+        Phase::Rejected => {
+            Some(Step::new("Rejected", format!("change {number} is rejected")).because(reason))
         }
+        Phase::RolledBack => Some(
+            Step::new("RolledBack", format!("change {number} is rejected and rolled back")).because(reason),
+        ),
     }
 }

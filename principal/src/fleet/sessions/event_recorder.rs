@@ -1,11 +1,15 @@
 //! Kubernetes Events about agents and their resources.
 //!
 //! Events about an agent are written on its cluster Secret, and only if the agent has authenticated.
+//!
+//! More people and tools read Events than Applications, so errors that may quote a spec or a manifest appear only in [`outline`].
 
 use tiphys_core::security::blocklist::RevokedCertificate;
 use tiphys_kube::event_recorder::{Event, EventRecorder, Regarding};
 use tiphys_model::argocd::Application;
 use tiphys_model::argocd::annotation::DELETION_LIMIT;
+use tiphys_model::argocd::overlay::{Failure, FailureKind};
+use tiphys_model::causes::outline;
 use tiphys_model::{AgentName, Kind, Mode, Object};
 use tiphys_sync::reconciler::Reverted;
 use tiphys_sync::session::pump::End;
@@ -73,13 +77,14 @@ impl AgentEventRecorder {
 
     /// Records that the principal has refused a message which the agent sent on its event stream.
     pub(crate) fn event_refused(&self, agent: &AgentName, why: &str) {
-        let note = format!("an event from agent {agent} was refused: {why}");
+        let note =
+            format!("an event from agent {agent} was refused: {}; see the principal's log", outline(why));
         self.record_about_agent(agent, Event::warning("AgentEventRefused", "Receive", &note));
     }
 
     /// Records that the agent refused a resource, or could not carry out a request for it.
     pub(crate) fn resource_refused(&self, agent: &AgentName, kind: Kind, object: &Object, why: &str) {
-        let note = format!("agent {agent} refused this: {why}");
+        let note = format!("agent {agent} refused this: {}; see the principal's log", outline(why));
         self.0
             .record(Regarding::object(kind, object), Event::warning("RefusedByAgent", "Synchronize", &note));
     }
@@ -144,9 +149,19 @@ impl AgentEventRecorder {
         self.0.record(about, Event::warning("SyncNotDelivered", "Synchronize", why));
     }
 
+    /// Records that a sync has ended at the control plane. One that was not sent may have the error of the cluster's API server.
+    pub(crate) fn sync_ended_here(&self, application: &Object, failure: &Failure) {
+        let mut failure = failure.clone();
+        if failure.kind == FailureKind::NotSent {
+            failure.detail = outline(&failure.detail);
+        }
+        self.sync_not_delivered(application, &failure.to_string());
+    }
+
     /// Records that the last sync of an Application has failed on its cluster. The reason is that of Argo CD's own Event there.
     pub(crate) fn sync_failed(&self, application: &Object) {
-        let note = format!("Sync operation failed: {}", Application::of(application).operation_message());
+        let error = format!("Sync operation failed: {}", Application::of(application).operation_message());
+        let note = format!("{}; see status.operationState.message", outline(&error));
         let about = Regarding::object(Kind::Application, application);
         self.0.record(about, Event::warning("OperationCompleted", "Synchronize", &note));
     }

@@ -7,6 +7,7 @@ use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use prost::Message as _;
 use tiphys_core::process::tasks;
+use tiphys_model::causes::outline;
 use tiphys_model::{AgentName, Mode, Object};
 use tiphys_proto::manifests::manifests_server::{Manifests, ManifestsServer};
 use tiphys_proto::manifests::{Answer, Chunk, Failure, Query};
@@ -208,7 +209,9 @@ impl RepoServer {
             | Error::Unavailable(_) => true,
         };
         if is_hidden_by_cluster && let Some(original) = original {
-            self.agents.event_recorder.not_rendered(agent, original, &error.to_string());
+            // This error repeats the repo-server's.
+            let why = if let Error::Unavailable(why) = error { outline(why) } else { error.to_string() };
+            self.agents.event_recorder.not_rendered(agent, original, &why);
         }
         if let Error::Unavailable(why) = error {
             self.agents.recent_errors.record(None, why);

@@ -148,7 +148,9 @@ impl SyncTopic {
             && let Some(object) = self.sync.inventory.application_store().get(&key)
         {
             let events = &self.sync.inventory.agents().event_recorder;
-            events.resource_refused(&self.agent.name, Kind::Application, &object, &failure.message);
+            let why = format!("it has reported an error: {}", failure.message);
+            tracing::warn!(agent = %self.agent.name, %key, why, "agent refused a resource");
+            events.resource_refused(&self.agent.name, Kind::Application, &object, &why);
         }
         let message = format!("agent {}: {}", self.agent.name, failure.message);
         self.answer(self.sync.statuses.write_failure(&self.agent, &key, &message).await)

@@ -245,7 +245,7 @@ impl StatusWriter {
         {
             let key = application.key(Kind::Application);
             tracing::info!(%key, why = %failure, "a sync has failed before its cluster started it");
-            events.sync_not_delivered(application, &failure.to_string());
+            events.sync_ended_here(application, failure);
         }
         if let Some(held) = plan.overlay.notices.get(&Notice::DeletionHeld)
             && plan.before.notices.get(&Notice::DeletionHeld) != Some(held)

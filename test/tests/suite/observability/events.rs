@@ -18,6 +18,7 @@ use tiphys_test::installation::figure;
 
 use crate::harness::fleet::{Cluster, Fleet, application, delete, merge, revision};
 use crate::harness::raw_agent::{Raw, channel};
+use crate::sync::spec::refusals::Gate;
 
 /// Writes all Events immediately.
 const EAGER: Limits = Limits { pause: Duration::ZERO, burst: 1000, interval: Duration::ZERO, waiting: 1000 };
@@ -116,6 +117,31 @@ async fn refusal_gives_events_on_both_sides() {
     let at_cluster: Api<Event> = Api::namespaced(fleet.cluster("edge").client(), &fleet.namespace);
     let told = until_told(&at_cluster, own.uid().as_deref(), "ControlPlaneRefused", |_| true).await;
     assert!(note(&told).contains("adoption policy"), "{}", note(&told));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refusal_of_api_server_is_not_quoted_in_events() {
+    let gate = Gate::new(403, "admission webhook denied the request: the password hunter2 is weak");
+    let mut fleet = fleet(&["edge"], &[], EAGER).await;
+    let connect = gate.connect(fleet.cluster("edge"));
+    fleet.as_agents.insert("edge".to_owned(), connect);
+    fleet.start_all().await;
+    let original = fleet.create("edge", "shop").await;
+    let copy =
+        Fleet::until_is(&fleet.at_cluster(Kind::Application, "edge"), "shop", "the copy", |_| true).await;
+    let change = json!({"spec": {"source": {"targetRevision": "refused"}}, "operation": {"sync": {}}});
+    merge(&fleet.at_control(Kind::Application, "edge"), "shop", change).await;
+
+    let at_control: Api<Event> = Api::all(fleet.control.client());
+    let at_cluster: Api<Event> = Api::all(fleet.cluster("edge").client());
+    for (events, object, reason) in [
+        (&at_control, &original, "RefusedByAgent"),
+        (&at_control, &original, "OperationCompleted"),
+        (&at_cluster, &copy, "ControlPlaneRefused"),
+    ] {
+        let told = until_told(events, object.uid().as_deref(), reason, |_| true).await;
+        assert!(note(&told).contains("(admission webhook)") && !note(&told).contains("hunter2"), "{told:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -239,7 +265,7 @@ async fn failed_sync_is_counted_once_and_gets_an_event() {
         let shown = Fleet::until_is(&control, "shop", "the control plane's", |_| true).await;
 
         let now = format!("{:.0}", clock::now());
-        let state = json!({"phase": "Failed", "message": "a hook", "startedAt": now, "finishedAt": now, "operation": {"sync": {}}});
+        let state = json!({"phase": "Failed", "message": "value \"hunter2\": field is immutable", "startedAt": now, "finishedAt": now, "operation": {"sync": {}}});
         for health in ["Healthy", "Degraded"] {
             merge(
                 &cluster,
@@ -254,7 +280,8 @@ async fn failed_sync_is_counted_once_and_gets_an_event() {
         }
         let events: Api<Event> = Api::namespaced(fleet.control.client(), "edge");
         let event = until_told(&events, shown.uid().as_deref(), "OperationCompleted", |_| true).await;
-        assert_eq!((note(&event), &event.series), ("Sync operation failed: a hook", &None));
+        let expected = "Sync operation failed (field is immutable); see status.operationState.message";
+        assert_eq!((note(&event), &event.series), (expected, &None));
         assert_eq!(figure(&fleet.figures, "argocd_app_sync_total", &[("phase", "Failed")]) as u8, 1);
     }
 }
