@@ -71,7 +71,7 @@ pub(super) struct Options {
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
     output: Format,
-    /// Also write a support bundle: a .tar.gz with findings, settings, states and logs, but no value of a Secret
+    /// Also write a support bundle: a .tar.gz with findings, settings, states and logs, but no value of a Secret and no text of an error
     #[arg(long, value_name = "FILE")]
     bundle: Option<PathBuf>,
     #[command(flatten)]
@@ -116,15 +116,7 @@ async fn finish(
     options: &Options,
 ) -> Result<(), Failure> {
     if let Some(path) = &options.bundle {
-        let mut bundle = Bundle::default();
-        bundle.add(
-            "findings",
-            &serde_json::json!({"version": env!("CARGO_PKG_VERSION"), "findings": findings}),
-        );
-        for (site, part, facts) in sides {
-            bundle.add_side(site, *part, facts).await;
-        }
-        bundle.write(path)?;
+        Bundle::collect(findings, sides).await.write(path)?;
     }
     report(findings, options.output)
 }

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tiphys_test::TOOLS_IMAGE;
 
 use self::delivery::{dependencies, gates, pace, pause, pods, releases, rollouts};
-use self::fleet::{alarms, on_call};
+use self::fleet::{alarms, on_call, secrets};
 use self::ha::restarts;
 use self::proxies::{guestbook, without_git};
 use self::sync::{
@@ -77,6 +77,7 @@ journeys! {
     &[BY_DESTINATION] => rollouts: parents;
     &[BY_DESTINATION] => releases: refiled;
     &[BY_DESTINATION] => pace: paced;
+    &[BY_DESTINATION] => secrets: discreet;
     &[MANAGED, AUTONOMOUS] => guestbook: guestbook;
     &[MANAGED, AUTONOMOUS] => modes: lifecycle, approved;
     &[AUTONOMOUS] => modes: family;

@@ -357,6 +357,18 @@ impl Place {
         figure(&installation.principal.figures, "tiphys_fleet_agents", &[("state", state)]) >= agents as f64
     }
 
+    /// The metrics of the principal and of all agents, if they run in this process.
+    pub(crate) fn metrics(&self) -> anyhow::Result<String> {
+        let Sides::Two(installation, edges, _) = &self.sides else {
+            anyhow::bail!("{} has no principal and agents in this process", self.name);
+        };
+        let mut text = tiphys_core::process::metrics::render(&installation.principal.figures)?;
+        for edge in edges {
+            text.push_str(&tiphys_core::process::metrics::render(&edge.figures)?);
+        }
+        Ok(text)
+    }
+
     /// The network between [`EDGE`] and the control plane, and the address of the principal. Argo CD alone has none.
     pub(crate) fn link(&self) -> Option<(&Proxy, SocketAddr)> {
         match &self.sides {

@@ -1,176 +1,132 @@
 //! Writes the support bundle: one archive with the findings, and with the state and the logs of each side.
 //!
-//! Objects get only their listed fields into it, because annotations, Helm values and environment variables can hold credentials.
+//! People attach it to public bug reports. Errors, annotations, Helm values and variables can hold credentials, and no search finds
+//! them all. So it has only what [`fields`] lists, and of an error only its well-known causes.
+
+mod excerpt;
+mod fields;
+mod logs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::ops::RangeInclusive;
 use std::path::Path;
 
-use aho_corasick::{AhoCorasick, MatchKind};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use k8s_openapi::api::core::v1::{Event, Pod, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Event, Pod, Service};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{ApiResource, ListParams, LogParams};
 use kube::{Api, ResourceExt as _};
-use regex::Regex;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
+use tiphys_admin::held_deletion;
 use tiphys_core::process::clock;
-use tiphys_kube::cluster_secret::Cluster;
 use tiphys_kube::lists::list_all;
 use tiphys_model::Object;
 use tiphys_model::argocd::SETTINGS;
+use tiphys_model::causes::known_causes;
+use tiphys_model::value::{boolean, duration};
 
+use self::excerpt::{Fields, OMITTED, excerpt, name};
+use self::logs::excerpt_of_log;
 use super::argocd_settings::is_compared;
-use super::snapshot::{Facts, is_repository};
+use super::finding::Finding;
+use super::snapshot::Facts;
 use crate::failure::{Failure, OrFail as _, error_chain};
 use crate::operator::Site;
 use crate::operator::installation::{Part, container_of};
 use crate::{file, output};
 
 const LOG_LINES: i64 = 5000;
-/// The entries of Secrets that only name things, and without which no log could be read.
-const NAMING_ENTRIES: [&str; 8] =
-    ["agent", "auth_username", "name", "namespaces", "project", "server", "type", "username"];
-/// The ConfigMaps with these prefixes have the state of Tiphys. Others may be the user's, for example with Helm values.
-const OWN_CONFIG_MAPS: [&str; 4] =
-    ["tiphys-agents-", "tiphys-control", "tiphys-fleet-", "tiphys-held-deletions"];
-/// Argo CD's errors quote a failed `helm template` with its values. The group is the end of that command, of its string or of its line.
-const HELM_COMMAND: &str = r#"helm template (?:[^"\\\n]|\\.)*?(` failed|"|\n|$)"#;
-/// The lengths of the values that are searched for in logs and messages. Shorter ones are words such as `true`, and longer ones are
-/// documents such as Helm's releases.
-const HIDDEN_LENGTHS: RangeInclusive<usize> = 6..=8192;
 
-const METADATA: [&str; 6] = [
-    "/metadata/namespace",
-    "/metadata/name",
-    "/metadata/labels",
-    "/metadata/finalizers",
-    "/metadata/creationTimestamp",
-    "/metadata/deletionTimestamp",
-];
-const APPLICATION: [&str; 9] = [
-    "/spec/project",
-    "/spec/destination",
-    "/spec/syncPolicy",
-    "/status/sync/status",
-    "/status/sync/revision",
-    "/status/health",
-    "/status/conditions",
-    "/status/operationState/phase",
-    "/status/operationState/finishedAt",
-];
-
-#[derive(Default)]
 pub(super) struct Bundle {
     /// The text of each file, by its path in the archive.
     files: BTreeMap<String, String>,
-    /// The values of Secrets, which are removed wherever a log or a message repeats them.
-    hidden: BTreeSet<String>,
 }
 
 impl Bundle {
-    pub(super) fn add(&mut self, path: &str, content: &Value) {
+    pub(super) async fn collect(findings: &[Finding], sides: &[(&Site, Part, &Facts)]) -> Self {
+        let mut bundle = Self { files: BTreeMap::new() };
+        let names: BTreeSet<&str> = sides.iter().flat_map(|(_, _, facts)| names_in(facts)).collect();
+        let findings: Value = findings.iter().map(|finding| excerpt_of_finding(finding, &names)).collect();
+        bundle.add("findings", &json!({"version": env!("CARGO_PKG_VERSION"), "findings": findings}));
+        for (site, part, facts) in sides {
+            bundle.add_side(site, *part, facts).await;
+        }
+        bundle
+    }
+
+    fn add(&mut self, path: &str, content: &Value) {
         self.files.insert(format!("{path}.json"), format!("{content:#}\n"));
     }
 
-    /// Adds the directory of one side. A file that cannot be read has the error in its place.
-    pub(super) async fn add_side(&mut self, site: &Site, part: Part, facts: &Facts) {
+    /// Adds the directory of one side. A file that cannot be read has the causes of the error in its place.
+    async fn add_side(&mut self, site: &Site, part: Part, facts: &Facts) {
         let side = part.name();
         output::say(&format!("collecting the state and the logs of the {side}"));
         self.add_secrets(side, facts);
         self.add_settings(side, facts);
-        self.add(
-            &format!("{side}/applications"),
-            &excerpts(facts.applications.iter().flatten(), &APPLICATION),
-        );
-        let project = ["/spec/destinations", "/spec/sourceNamespaces", "/spec/syncWindows"];
-        self.add(&format!("{side}/appprojects"), &excerpts(facts.projects.iter().flatten(), &project));
-        self.add(&format!("{side}/progressiverollouts"), &excerpts(&facts.rollouts, &["/spec", "/status"]));
+        for (name, map) in facts.config_maps.iter().flatten() {
+            if let Some(content) = excerpt_of_config_map(name, map) {
+                self.add(&format!("{side}/configmaps/{name}"), &content);
+            }
+        }
+        let applications = excerpts(facts.applications.iter().flatten(), fields::APPLICATION);
+        self.add(&format!("{side}/applications"), &applications);
+        self.add(&format!("{side}/appprojects"), &excerpts(facts.projects.iter().flatten(), fields::PROJECT));
+        self.add(&format!("{side}/progressiverollouts"), &excerpts(&facts.rollouts, fields::ROLLOUT));
 
-        let event = ["/involvedObject", "/type", "/reason", "/message", "/count", "/lastTimestamp"];
         for (kind, fields) in [
-            (ApiResource::erase::<Pod>(&()), &["/status"][..]),
-            (ApiResource::erase::<Service>(&()), &["/spec", "/status"]),
-            (ApiResource::erase::<NetworkPolicy>(&()), &["/spec"]),
-            (ApiResource::erase::<Event>(&()), &event),
+            (ApiResource::erase::<Pod>(&()), fields::POD),
+            (ApiResource::erase::<Service>(&()), fields::SERVICE),
+            (ApiResource::erase::<NetworkPolicy>(&()), fields::NETWORK_POLICY),
+            (ApiResource::erase::<Event>(&()), fields::EVENT),
         ] {
             let api = Api::<Object>::namespaced_with(site.client.clone(), &site.namespace, &kind);
             let content = match list_all(&api, ListParams::default()).await {
                 Ok(objects) => excerpts(objects.iter().flatten(), fields),
-                Err(error) => json!({"error": error_chain(&error)}),
+                Err(error) => json!({"error": known_causes(&error_chain(&error))}),
             };
             self.add(&format!("{side}/{}", kind.plural), &content);
         }
         // The file of the pods has the error if they cannot be listed.
         for pod in site.list::<Pod>().await.unwrap_or_default() {
-            if pod.spec.as_ref().is_some_and(|spec| container_of(spec, part).is_some()) {
-                self.add_logs(site, side, &pod).await;
-            }
+            self.add_logs(site, part, &pod).await;
         }
     }
 
     fn add_secrets(&mut self, side: &str, facts: &Facts) {
         let mut listed = Vec::new();
         for (name, secret) in facts.secrets.iter().flatten() {
-            let entries = secret.data.iter().flatten();
-            let keys: Vec<&String> = entries.clone().map(|(key, _)| key).collect();
+            let keys: Vec<&String> = secret.data.iter().flat_map(BTreeMap::keys).collect();
             listed.push(json!({"name": name, "type": secret.type_, "labels": secret.labels(), "keys": keys}));
-
-            for (key, value) in entries {
-                let text = String::from_utf8_lossy(&value.0);
-                let is_name =
-                    NAMING_ENTRIES.contains(&key.as_str()) || (key == "url" && is_repository(secret));
-                // A URL can have a password before its host.
-                if !is_name || text.contains('@') {
-                    self.hide(&text);
-                }
-            }
-            if let Ok(cluster) = Cluster::read(secret) {
-                for text in cluster.config.values().filter_map(Value::as_str) {
-                    self.hide(text);
-                }
-            }
         }
-        self.add(&format!("{side}/secrets"), &json!(listed));
-    }
-
-    /// Has a value removed from all files: as it is, as JSON escapes it, and in base64.
-    fn hide(&mut self, value: &str) {
-        let text = value.trim();
-        if HIDDEN_LENGTHS.contains(&text.len()) {
-            let quoted = json!(text).to_string();
-            self.hidden.extend([
-                text.to_owned(),
-                quoted[1..quoted.len() - 1].to_owned(),
-                STANDARD.encode(value),
-            ]);
-        }
+        self.add(&format!("{side}/secrets"), &excerpt(&json!(listed), fields::SECRET));
     }
 
     fn add_settings(&mut self, side: &str, facts: &Facts) {
-        let options: BTreeMap<_, _> =
-            facts.options.iter().map(|option| (&option.key, &option.value)).collect();
-        let mut argocd = facts.config_map(SETTINGS).cloned().unwrap_or_default();
-        argocd.retain(|key, _| is_compared(key));
-        let kubernetes = facts.kubernetes.map(|version| version.to_string());
-        let settings = json!({"kubernetes": kubernetes, "options": options, "connections": facts.probes, SETTINGS: argocd});
+        let options: Value = facts.options.iter().map(|option| setting(&option.key, &option.value)).collect();
+        let compared = facts.config_map(SETTINGS).into_iter().flatten().filter(|(key, _)| is_compared(key));
+        let argocd: Value = compared.map(|(key, value)| setting(key, value)).collect();
+        let settings = json!({
+            "kubernetes": facts.kubernetes.map(|version| version.to_string()),
+            "options": options,
+            "connections": excerpt(&json!(facts.probes), fields::PROBE),
+            SETTINGS: argocd,
+        });
         self.add(&format!("{side}/settings"), &settings);
-
-        let is_own = |name: &str| OWN_CONFIG_MAPS.iter().any(|prefix| name.starts_with(prefix));
-        for (name, map) in facts.config_maps.iter().flatten().filter(|(name, _)| is_own(name)) {
-            self.add(&format!("{side}/configmaps/{name}"), &json!(map.data));
-        }
     }
 
-    /// Adds the log of each container of a pod, and that from before its last restart.
-    async fn add_logs(&mut self, site: &Site, side: &str, pod: &Pod) {
-        let Some(status) = &pod.status else { return };
+    /// If a pod runs `part`, adds the log of each container with that image, and its log from before the last restart. The logs of
+    /// sidecars are left out, because their messages are not ours.
+    async fn add_logs(&mut self, site: &Site, part: Part, pod: &Pod) {
+        let (Some(spec), Some(status)) = (&pod.spec, &pod.status) else { return };
+        let Some((main, _)) = container_of(spec, part) else { return };
+        let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+        let own: Vec<&String> = containers.filter(|it| it.image == main.image).map(|it| &it.name).collect();
+        let statuses = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
+        let side = part.name();
         let name = pod.name_any();
-        for container in status.init_container_statuses.iter().chain(&status.container_statuses).flatten() {
+        for container in statuses.filter(|container| own.contains(&&container.name)) {
             for (previous, extension) in [(false, "log"), (true, "previous.log")] {
                 if previous && container.restart_count == 0 {
                     continue;
@@ -183,7 +139,8 @@ impl Bundle {
                 };
                 let log =
                     site.api::<Pod>().logs(&name, &params).await.unwrap_or_else(|error| error_chain(&error));
-                self.files.insert(format!("{side}/logs/{name}/{}.{extension}", container.name), log);
+                let path = format!("{side}/logs/{name}/{}.{extension}", container.name);
+                self.files.insert(path, excerpt_of_log(&log));
             }
         }
     }
@@ -199,16 +156,8 @@ impl Bundle {
     }
 
     fn archive(self) -> io::Result<Vec<u8>> {
-        let secrets = AhoCorasick::builder()
-            .match_kind(MatchKind::LeftmostLongest)
-            .build(&self.hidden)
-            .map_err(io::Error::other)?;
-        let helm_commands = Regex::new(HELM_COMMAND).map_err(io::Error::other)?;
-        let masks = vec!["***"; self.hidden.len()];
         let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
         for (path, text) in self.files {
-            let text = helm_commands.replace_all(&text, "helm template ***$1");
-            let text = secrets.replace_all(&text, &masks);
             let mut header = tar::Header::new_gnu();
             header.set_size(text.len() as u64);
             header.set_mode(0o600);
@@ -219,12 +168,56 @@ impl Bundle {
     }
 }
 
-/// Returns a list with the [`METADATA`] and these `fields` of each object, which are JSON pointers.
-fn excerpts<'a>(objects: impl IntoIterator<Item = &'a Object>, fields: &[&str]) -> Value {
-    let excerpt = |object: &Object| {
-        let whole = json!(object);
-        let field = |pointer: &&str| Some((pointer[1..].replace('/', "."), whole.pointer(pointer)?.clone()));
-        METADATA.iter().chain(fields).filter_map(field).collect::<Map<String, Value>>()
-    };
-    objects.into_iter().map(excerpt).collect()
+/// Returns a list with the metadata and these `fields` of each object.
+fn excerpts<'a>(objects: impl IntoIterator<Item = &'a Object>, fields: &Fields) -> Value {
+    let fields = [fields::METADATA, fields].concat();
+    objects.into_iter().map(|object| excerpt(&json!(object), &fields)).collect()
+}
+
+/// Returns `None` unless the ConfigMap has state of Tiphys. Others may be the user's, for example with Helm values.
+fn excerpt_of_config_map(name: &str, map: &ConfigMap) -> Option<Value> {
+    let parse = |text: &str| serde_json::from_str(text).unwrap_or_else(|_| Value::from(text));
+    let entries = map.data.iter().flatten().map(|(key, text)| (key, parse(text)));
+    if name.starts_with("tiphys-agents-") {
+        Some(entries.map(|(agent, entry)| (agent, excerpt(&entry, fields::AGENT))).collect())
+    } else if name.starts_with("tiphys-control") || name.starts_with("tiphys-fleet-") {
+        Some(excerpt(&entries.collect(), fields::PAUSES))
+    } else if name.starts_with(held_deletion::CONFIG_MAP) {
+        Some(excerpt(&entries.collect(), fields::HELD_DELETIONS))
+    } else {
+        None
+    }
+}
+
+/// Returns the key of a setting, and as much of its value as may be shown.
+fn setting<'a>(key: &'a str, value: &str) -> (&'a str, String) {
+    let is_plain =
+        value.is_empty() || boolean(value).is_ok() || value.parse::<u32>().is_ok() || duration(value).is_ok();
+    let is_shown = is_plain || fields::SETTINGS.contains(&key);
+    (key, if is_shown { name(value) } else { OMITTED.to_owned() })
+}
+
+/// Returns the names of the objects and options of one side.
+fn names_in(facts: &Facts) -> impl Iterator<Item = &str> {
+    let secrets = facts.secrets.iter().flat_map(BTreeMap::keys);
+    let config_maps = facts.config_maps.iter().flat_map(BTreeMap::keys);
+    let namespaces = facts.namespaces.iter().flatten();
+    let options = facts.options.iter().map(|option| &option.key);
+    let objects = facts.applications.iter().chain(&facts.projects).flatten().chain(&facts.rollouts);
+    let objects = objects.filter_map(|object| object.metadata.name.as_ref());
+    secrets.chain(config_maps).chain(namespaces).chain(options).chain(objects).map(String::as_str)
+}
+
+/// The text of a finding may quote an option or an error. So only those of its words remain that are among the `names`.
+fn excerpt_of_finding(finding: &Finding, names: &BTreeSet<&str>) -> Value {
+    let words = finding.what.split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '.'));
+    let words = words.map(|word| word.trim_matches(['-', '.']));
+    let mentioned: BTreeSet<&str> = words.filter(|word| names.contains(word)).collect();
+    json!({
+        "check": finding.check,
+        "severity": finding.severity,
+        "side": finding.side,
+        "names": mentioned,
+        "causes": known_causes(&finding.what),
+    })
 }

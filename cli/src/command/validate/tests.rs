@@ -11,6 +11,7 @@ mod pod_files;
 mod pods;
 mod remedies;
 mod rollouts;
+mod support_bundle;
 mod their_argocd;
 mod versions;
 mod without_git;

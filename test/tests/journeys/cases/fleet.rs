@@ -2,3 +2,4 @@
 
 pub(crate) mod alarms;
 pub(crate) mod on_call;
+pub(crate) mod secrets;

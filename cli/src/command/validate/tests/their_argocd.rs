@@ -1,12 +1,8 @@
 //! An Argo CD from its manifests, from its Helm chart, and from its operator.
 
-use std::io::Read as _;
-
 use tiphys_core::process::options::ArgoCdService::{self, Redis, RepoServer};
 
 use super::*;
-use crate::command::validate::bundle::Bundle;
-use crate::operator::installation::Part;
 use crate::operator::probes::Probe;
 
 const PARAMS: &str = "argocd-cmd-params-cm";
@@ -125,42 +121,6 @@ async fn defaults_that_the_helm_chart_writes_do_not_differ() {
     world.act(Change(Control, "ConfigMap", "argocd-cm", by_label)).await;
     let found = world.findings(false).await;
     assert!(found[0].what.ends_with("instanceLabelKey, application.resourceTrackingMethod"), "{found:?}");
-}
-
-#[tokio::test]
-async fn bundle_has_no_value_of_a_secret() {
-    let world = sound().await;
-    let mut repository = secret("repo-shop", "Opaque", &json!({"password": b64(b"hunter2\"x\n")}));
-    repository["metadata"]["annotations"] = json!({"last-applied": "hunter2-before"});
-    world.act(Create(Control, "secret", repository)).await;
-    let mut settings = named("ConfigMap", "argocd-cm");
-    settings["data"] = json!({"oidc.config": "clientSecret: hunter2-sso"});
-    world.act(Create(Control, "ConfigMap", settings)).await;
-    let mut values = named("ConfigMap", "tiphys-principal-values");
-    values["data"] = json!({"values.yaml": "hunter2-flux"});
-    world.act(Create(Control, "ConfigMap", values)).await;
-    let mut failing = application(json!({}));
-    failing["spec"]["source"]["helm"] = json!({"values": "password: hunter2-values"});
-    let message = "`helm template . --set a=\"b` hunter2-set` failed: hunter2\"x is wrong";
-    failing["status"] = json!({"conditions": [{"type": "ComparisonError", "message": message}]});
-    world.act(Create(Control, "application", failing)).await;
-
-    let control = gather::control_plane(&world.control, &OwnOptions::default()).await.unwrap();
-    let mut bundle = Bundle::default();
-    bundle.add_side(&world.control, Part::Principal, &control.facts).await;
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("bundle.tar.gz");
-    bundle.write(&path).unwrap();
-
-    let mut text = String::new();
-    let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(std::fs::File::open(path).unwrap()));
-    for file in archive.entries().unwrap() {
-        file.unwrap().read_to_string(&mut text).unwrap();
-    }
-    for kept in ["repo-shop", "*** is wrong", "edge-1", "require-registration"] {
-        assert!(text.contains(kept), "{kept}: {text}");
-    }
-    assert!(!text.contains("hunter2") && !text.contains("PRIVATE KEY"), "{text}");
 }
 
 #[tokio::test]
