@@ -52,6 +52,7 @@ pub async fn prepare(
             api_server: ApiServer::connect_process(&settings.kubernetes, &access).map_err(Problem::from)?,
             policy: policy_file::policy(&proxy.policy, settings.mode, cancel),
             read_only: proxy.read_only,
+            write_rules: proxy.write_rules.clone(),
             denies_secrets: proxy.denies_secrets,
             impersonate: proxy.impersonate,
         }),

@@ -207,6 +207,10 @@ fn proxy_policy_reads_its_rules_file() {
         (&["--proxy-policy=some"][..], "--proxy-policy: there is no policy \"some\""),
         (&["--proxy-policy=allow-list"], "--proxy-policy allow-list is set without --proxy-policy-file"),
         (&["--proxy-policy=all", &path], "--proxy-policy-file is set, but --proxy-policy is all"),
+        (
+            &[r#"--proxy-write-rules={"rules":[{"verbs":["patch"]}]}"#],
+            "--proxy-write-rules: rule 1 names neither resources nor nonResourceURLs",
+        ),
     ] {
         let found = given(line).unwrap_err();
         assert!(found.0.len() == 1 && found.0[0].message.ends_with(what), "{found}");

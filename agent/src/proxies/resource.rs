@@ -49,6 +49,9 @@ pub struct ProxyConfig {
     /// If true, only requests that read are allowed, even if the policy allows more. Upgraded connections in the tunnel, such as
     /// terminals, are refused, too.
     pub read_only: bool,
+    /// If set, a request that writes must match one of these rules or impersonate somebody. RBAC cannot draw this line, because
+    /// the agent's ServiceAccount also has the permissions that the agent needs for itself, such as creating Applications.
+    pub write_rules: Option<AllowList>,
     /// If true, requests that could read a Secret are refused, even if the policy allows them.
     pub denies_secrets: bool,
     /// If true, each request runs at the API server as the user whom the principal names, so that this user's RBAC applies in

@@ -121,6 +121,7 @@ impl InProcess {
             api_server: cluster.api_server.clone(),
             policy,
             read_only: false,
+            write_rules: None,
             denies_secrets: false,
             impersonate: false,
         };

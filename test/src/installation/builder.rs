@@ -111,6 +111,7 @@ impl Builder {
             api_server,
             policy,
             read_only: false,
+            write_rules: None,
             denies_secrets: false,
             impersonate: false,
         }

@@ -56,6 +56,11 @@ pub(super) fn apply(
     Ok(())
 }
 
+/// Returns true if the API server will run a request with these headers as somebody else than the agent. It ignores an empty user.
+pub(super) fn is_impersonated(headers: &HeaderMap) -> bool {
+    headers.get(IMPERSONATE_USER).is_some_and(|user| !user.as_bytes().trim_ascii().is_empty())
+}
+
 /// Expresses an impersonation as an API request, for the policy: verb `impersonate` on a user, a group or a service
 /// account, as in Kubernetes RBAC.
 fn to_api_request(name: &HeaderName, value: &HeaderValue) -> Result<ApiRequest, Refusal> {

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use clap::{ArgAction, Args};
 use tiphys_core::process::options::Problem;
 
+use super::policy::AllowList;
+
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Resource proxy: this cluster's API, for Argo CD and kubectl")]
 pub(crate) struct ProxyOptions {
@@ -23,6 +25,9 @@ pub(crate) struct ProxyOptions {
     /// Allow only reading, whatever the policy says
     #[arg(long, env = "TIPHYS_AGENT_PROXY_READ_ONLY", action = ArgAction::Set, default_value = "false")]
     proxy_read_only: bool,
+    /// Allow only these writes with this agent's own permissions, whatever the policy says; the text of a policy file
+    #[arg(long, env = "TIPHYS_AGENT_PROXY_WRITE_RULES", value_name = "RULES")]
+    proxy_write_rules: Option<String>,
     /// Refuse Secrets, and all subresources but log, scale and status, whatever the policy says
     #[arg(long, env = "TIPHYS_AGENT_PROXY_DENY_SECRETS", action = ArgAction::Set, default_value = "false")]
     proxy_deny_secrets: bool,
@@ -37,6 +42,8 @@ pub struct ProxySettings {
     pub policy: PolicySource,
     /// Allows only requests that read, even if the policy allows more.
     pub read_only: bool,
+    /// The only writes that may run with the agent's own permissions, if they are limited.
+    pub write_rules: Option<AllowList>,
     /// If true, requests that could read a Secret are refused, even if the policy allows them.
     pub denies_secrets: bool,
     /// If true, each request runs at the API server as the user whom the principal names, so that this user's RBAC applies in
@@ -77,9 +84,16 @@ impl ProxyOptions {
                 "write --proxy-policy managed, allow-list or all",
             )),
         }?;
+        let write_rules = self.proxy_write_rules.as_deref().map(AllowList::parse).transpose().map_err(|error| {
+            Problem::new(
+                format!("--proxy-write-rules: {error}"),
+                "write them as in a policy file, such as 'rules: [{verbs: [patch], resources: [rollouts]}]'",
+            )
+        })?;
         Ok(Some(ProxySettings {
             policy,
             read_only: self.proxy_read_only,
+            write_rules,
             denies_secrets: self.proxy_deny_secrets,
             impersonate: self.proxy_impersonate,
         }))

@@ -96,7 +96,7 @@ fn is_discovery(path: &str) -> bool {
 }
 
 /// Describes a request for an error message, such as `get deployments.apps/shop in namespace prod`.
-fn describe(request: &ApiRequest) -> String {
+pub(super) fn describe(request: &ApiRequest) -> String {
     match &request.target {
         Target::Other { path } => format!("{} {path}", request.verb),
         Target::Resource(path) => {

@@ -14,7 +14,7 @@ use tiphys_net::http::refusal::Refusal;
 use tiphys_net::transport::tunnel::{StrictBody, upgrade};
 use tokio_util::sync::CancellationToken;
 
-use super::policy::{Condition, OPENED_BY, Verdict, may_expose_secrets};
+use super::policy::{Condition, OPENED_BY, Verdict, describe, may_expose_secrets};
 use super::{Proxy, bad_request, forbidden, impersonation};
 
 /// The largest new object that the agent reads to check its owner and spec, in bytes. A larger one is refused. API servers have
@@ -113,6 +113,19 @@ impl Proxy {
         }
     }
 
+    /// Refuses a write with the agent's own permissions that `--proxy-write-rules` does not name. `headers` must be those that
+    /// the API server gets.
+    fn apply_write_rules(&self, asked: &ApiRequest, headers: &HeaderMap) -> Result<(), Refusal> {
+        let Some(rules) = &self.config.write_rules else { return Ok(()) };
+        if asked.is_read_only() || rules.allows(asked) || impersonation::is_impersonated(headers) {
+            return Ok(());
+        }
+        Err(forbidden(format!(
+            "no rule allows {} (--proxy-write-rules, which resourceProxy.role=read takes from resourceProxy.rules)",
+            describe(asked)
+        )))
+    }
+
     /// Forwards a request that the policy allows, provided that its `condition` holds: the object belongs to an Application, or
     /// the new object is made from one that does. A write to an Application's object is refused if it could also create that
     /// object, as a server-side apply can.
@@ -122,6 +135,7 @@ impl Proxy {
         condition: Option<Condition>,
         request: Request<Body>,
     ) -> Result<Response<Body>, Refusal> {
+        self.apply_write_rules(asked, request.headers())?;
         // Reads are sent during the check, to save time; their answer is returned only if the check succeeds.
         let is_short_read = asked.is_read_only() && !asked.long_running;
         match condition {

@@ -102,6 +102,23 @@ labels:
 {{- if not (kindIs "invalid" $value) }}{{ include "tiphys-agent.text" $value }}{{ end -}}
 {{- end }}
 
+{{- /* The flag that limits the writes of the role `read` to those in resourceProxy.rules, unless a parameter lifts the limit. */ -}}
+{{- define "tiphys-agent.writeLimit" -}}
+{{- $writing := list -}}
+{{- range .Values.resourceProxy.rules -}}
+{{- if without (default list .verbs) "get" "list" "watch" -}}
+{{- $rule := dict "verbs" .verbs -}}
+{{- range $key, $value := dict "apiGroups" .apiGroups "resources" .resources "names" .resourceNames "nonResourceURLs" .nonResourceURLs -}}
+{{- if $value }}{{ $_ := set $rule $key $value }}{{ end -}}
+{{- end -}}
+{{- $writing = append $writing $rule -}}
+{{- end -}}
+{{- end -}}
+{{- if ne (include "tiphys-agent.param" (list . "agent.proxy-read-only")) "false" -}}
+{{- if $writing }}{{ printf "--proxy-write-rules=%s" (toJson (dict "rules" $writing)) | replace "'" "''" | squote }}{{ else }}--proxy-read-only{{ end -}}
+{{- end -}}
+{{- end }}
+
 {{- /* The port in a parameter, or the default: (list . "agent.x" 8000) */ -}}
 {{- define "tiphys-agent.port" -}}
 {{- $value := include "tiphys-agent.param" . -}}

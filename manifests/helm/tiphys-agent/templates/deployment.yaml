@@ -105,7 +105,7 @@ spec:
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           {{- if eq .Values.resourceProxy.role "read" }}
           # These are flags, because an image that lacks them would ignore variables, and pass Secrets on.
-          args: [agent, --proxy-deny-secrets{{ if not .Values.resourceProxy.rules }}, --proxy-read-only{{ end }}]
+          args: [agent, --proxy-deny-secrets{{ with include "tiphys-agent.writeLimit" . }}, {{ . }}{{ end }}]
           {{- else }}
           args: [agent]
           {{- end }}

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use tiphys_agent::ProxyPolicy;
+use tiphys_agent::{AllowList, ProxyPolicy};
 use tiphys_core::security::tls::{Alpn, Policy};
 use tiphys_kube::client::api_server::ApiServer;
 use tiphys_kube::event_recorder::EventRecorder;
@@ -26,13 +26,14 @@ pub(crate) struct Served {
     pub(crate) api_server: Option<ApiServer>,
     pub(crate) policy: watch::Receiver<ProxyPolicy>,
     pub(crate) read_only: bool,
+    pub(crate) write_rules: Option<AllowList>,
     pub(crate) impersonate: bool,
 }
 
 impl Default for Served {
     fn default() -> Self {
         let policy = watch::channel(ProxyPolicy::All).1;
-        Self { api_server: None, policy, read_only: false, impersonate: false }
+        Self { api_server: None, policy, read_only: false, write_rules: None, impersonate: false }
     }
 }
 
@@ -212,6 +213,7 @@ impl Fleet {
             api_server: served.api_server.unwrap_or_else(|| cluster.api_server().unwrap()),
             policy: served.policy,
             read_only: served.read_only,
+            write_rules: served.write_rules.clone(),
             denies_secrets: false,
             impersonate: served.impersonate,
         });

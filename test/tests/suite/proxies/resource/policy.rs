@@ -304,6 +304,34 @@ async fn read_only_outranks_every_policy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn write_rules_keep_the_agents_permissions_closed() {
+    let rules =
+        AllowList::parse("rules: [{verbs: [create], apiGroups: [''], resources: [configmaps]}]").unwrap();
+    let (fleet, _policy) = serving(ProxyPolicy::All, |served| served.write_rules = Some(rules)).await;
+    let client = client_of(&fleet, "edge").await;
+    let maps = format!("/api/v1/namespaces/{}/configmaps", fleet.namespace);
+    let create = request(Method::POST, &maps, config_map("one", &[]).to_string());
+    assert_eq!(client.send(create).await.unwrap().status(), 201);
+    let one = format!("{maps}/one");
+    assert_eq!(get(&client, &one).await.0, 200);
+
+    let delete_as = async |user: Option<&str>| {
+        let mut delete = request(Method::DELETE, &one, "");
+        if let Some(user) = user {
+            delete.headers_mut().insert("impersonate-user", user.parse().unwrap());
+        }
+        read(client.send(delete).await.unwrap()).await.1.to_string()
+    };
+    for user in [None, Some("")] {
+        let answer = delete_as(user).await;
+        assert!(answer.contains("no rule allows delete configmaps/one"), "{user:?}: {answer}");
+    }
+    // The cluster's RBAC decides about another user.
+    let answer = delete_as(Some("alice")).await;
+    assert!(!answer.contains("no rule allows"), "{answer}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn caller_is_impersonated_if_enabled() {
     let backend = Backend::start().await;
     let (fleet, _policy) = serving(ProxyPolicy::All, |served| {
