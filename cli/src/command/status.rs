@@ -204,6 +204,9 @@ fn say_problems(fleet: &Fleet) {
         if let Some(stall) = &row.stall {
             output::say(&stalled(&row.agent, stall));
         }
+        for line in row.argocd_problem_lines() {
+            output::say(&line);
+        }
         if let Some(offset) = row.clock_offset_seconds {
             let direction = if offset < 0 { "behind" } else { "ahead" };
             output::say(&format!(

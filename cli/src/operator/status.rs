@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::Secret;
 use serde::{Deserialize, Serialize};
 use tiphys_core::process::clock;
 use tiphys_kube::cluster_secret::{Summary, selection};
+use tiphys_model::argocd_problem::ArgoCdProblem;
 use tiphys_model::versions::Versions;
 
 use super::agent_states::state_word;
@@ -172,6 +173,9 @@ pub(crate) struct Row {
     /// Why the agent takes its cluster's application controller for stalled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stall: Option<String>,
+    /// The problems that the agent finds in the setup of its cluster's Argo CD.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    argocd_problems: Vec<ArgoCdProblem>,
     /// By how many seconds the agent's clock is ahead of the principal's. It is absent if the two agree.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) clock_offset_seconds: Option<i64>,
@@ -380,6 +384,18 @@ impl Row {
         labels.join(",")
     }
 
+    /// Returns the lines that describe the problems of the cluster's Argo CD, each followed by its remedy.
+    pub(crate) fn argocd_problem_lines(&self) -> Vec<String> {
+        // The current context is the control plane's, which a pasted command must not change.
+        let kubectl = format!("kubectl --context {}", self.agent);
+        let mut lines = Vec::new();
+        for problem in &self.argocd_problems {
+            lines.push(format!("warning: on {}, {}", self.agent, output::visible(&problem.message)));
+            lines.extend(problem.remedy(&kubectl).map(|remedy| format!("  {remedy}")));
+        }
+        lines
+    }
+
     /// Returns true if a person should look at the agent. The states that somebody has asked for, such as a pause or a sleep, are
     /// no problem, and one that this release does not know is.
     pub(crate) fn has_problem(&self) -> bool {
@@ -388,6 +404,7 @@ impl Row {
         !is_expected
             || self.held_deletions.is_some_and(|held| held > 0)
             || self.warning.is_some()
+            || !self.argocd_problems.is_empty()
             || self.is_certificate_due
     }
 

@@ -25,6 +25,7 @@ use tiphys_core::process::clock;
 use tiphys_core::security::blocklist::{Blocklist, RevokedCertificate};
 use tiphys_core::security::pki::Certificate;
 use tiphys_kube::event_recorder::EventRecorder;
+use tiphys_model::argocd_problem::ArgoCdProblem;
 use tiphys_model::cluster_facts::ClusterFacts;
 use tiphys_model::profile::Profile;
 use tiphys_model::{AgentName, Kind, Mode};
@@ -134,6 +135,12 @@ impl Agent {
 
     pub(crate) fn set_facts(&self, facts: ClusterFacts) {
         *self.facts.lock() = facts;
+    }
+
+    /// Returns the problems from [`Self::facts`] while the agent is connected here, and can report their end.
+    pub(crate) fn argocd_problems(&self) -> Vec<ArgoCdProblem> {
+        let is_reporting = self.connected_since().is_some() && self.has(Feature::ClusterFacts);
+        if is_reporting { self.facts.lock().argocd_problems.clone() } else { Vec::new() }
     }
 
     /// Returns the version of Kubernetes from [`Self::facts`], without copying the others.

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tiphys_model::AgentName;
+use tiphys_model::argocd_problem::ArgoCdProblem;
 
 #[derive(Debug, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct AgentSummary {
@@ -73,4 +74,8 @@ pub struct Session {
     pub proxy_requests: Option<u64>,
     pub certificate_expiry: Option<Timestamp>,
     pub certificate_due: Option<Timestamp>,
+    /// The problems that the agent finds in the setup of its cluster's Argo CD. It is absent if there are none, and while the
+    /// agent is disconnected.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub argocd_problems: Vec<ArgoCdProblem>,
 }

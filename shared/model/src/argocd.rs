@@ -188,6 +188,10 @@ pub mod label {
 
 /// The name of the ConfigMap with Argo CD's settings.
 pub const SETTINGS: &str = "argocd-cm";
+/// The name of the Secret with the confidential part of Argo CD's settings.
+pub const SECRET: &str = "argocd-secret";
+/// The entry of [`SECRET`] with which Argo CD's server signs sessions. Its other components need it, too.
+pub const SECRET_KEY: &str = "server.secretkey";
 /// The type of the condition on an Application at the control plane that says why its agent has refused it, or has failed to
 /// apply it.
 pub const AGENT_ERROR: &str = "AgentError";

@@ -1,10 +1,11 @@
-//! An agent's statements about its cluster, which the control plane shows: the versions of Kubernetes and Argo CD,
-//! and *facts*. These are free key/value pairs, such as a region, that users write into a ConfigMap on the cluster.
+//! An agent's statements about its cluster, which the control plane shows: the versions of Kubernetes and Argo CD, the problems
+//! of that Argo CD, and *facts*. These are free key/value pairs, such as a region, that users write into a ConfigMap on the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::argocd_problem::{ArgoCdProblem, MAX_PROBLEMS};
 use super::selector::is_label_text;
 use super::versions::sanitized;
 
@@ -33,6 +34,9 @@ pub struct ClusterFacts {
     /// The APIs that the cluster's Argo CD has found, as `GROUP/VERSION` and `GROUP/VERSION/KIND`. It is empty if they are unknown.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub api_versions: BTreeSet<String>,
+    /// The present problems of the cluster's Argo CD. Principals of earlier releases ignore this field.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub argocd_problems: Vec<ArgoCdProblem>,
     /// The entries of the ConfigMap [`CONFIG_MAP`], or `None` if that does not exist. The control plane then keeps the
     /// facts that it has, because templates depend on them.
     pub facts: Option<BTreeMap<String, String>>,
@@ -40,11 +44,14 @@ pub struct ClusterFacts {
 
 impl ClusterFacts {
     /// Shortens the versions, clears that of Kubernetes if it is invalid, and removes the facts that exceed the [`LIMITS`]. Of too
-    /// many facts, those whose keys sort first stay. Returns the keys of the removed facts.
+    /// many facts, those whose keys sort first stay. Problems are limited, too. Returns the keys of the removed facts.
     pub fn drop_invalid(&mut self) -> Vec<String> {
         self.kubernetes_version = self.kubernetes_version.as_deref().and_then(plain_version);
         self.argocd_version = self.argocd_version.as_deref().map(sanitized);
         self.drop_invalid_api_versions();
+        let problems = std::mem::take(&mut self.argocd_problems);
+        self.argocd_problems =
+            problems.into_iter().filter_map(ArgoCdProblem::sanitized).take(MAX_PROBLEMS).collect();
         let Some(facts) = &mut self.facts else { return Vec::new() };
         let mut kept = 0;
         let mut dropped = Vec::new();
@@ -93,6 +100,19 @@ mod tests {
             assert_eq!(plain_version(text).as_deref(), Some("v1.33.2"));
         }
         assert_eq!(["", "v1", "v1.2.x"].map(plain_version), [None, None, None]);
+    }
+
+    #[test]
+    fn problems_beyond_limits_are_dropped() {
+        let valid = serde_json::json!({"reason": "Later", "namespace": "argocd", "name": "map", "later": 1});
+        let mut problems = vec![valid; MAX_PROBLEMS + 1];
+        problems.insert(0, serde_json::json!({"reason": "Nameless"}));
+        let mut facts: ClusterFacts =
+            serde_json::from_value(serde_json::json!({"argocdProblems": problems})).unwrap();
+        facts.drop_invalid();
+        let reasons: Vec<&str> =
+            facts.argocd_problems.iter().map(|problem| problem.reason.as_str()).collect();
+        assert_eq!(reasons, ["Later"; MAX_PROBLEMS]);
     }
 
     #[test]

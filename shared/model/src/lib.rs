@@ -5,6 +5,7 @@
 pub mod agent;
 pub mod api_request;
 pub mod argocd;
+pub mod argocd_problem;
 pub mod cache_key;
 mod cache_value;
 pub mod catalog;

@@ -94,6 +94,7 @@ fn row_of(agent: AgentSummary, now: Timestamp) -> Row {
         principal: agent.principal,
         cluster_problem: agent.cluster_problem,
         stall: agent.stall,
+        argocd_problems: session.argocd_problems,
         clock_offset_seconds: agent.clock_offset_seconds,
         refusal: agent.refusal,
         sleeping: agent.is_sleeping,

@@ -179,6 +179,23 @@ fn agents_with_problems_come_first() {
 }
 
 #[test]
+fn argocd_problem_is_shown_with_remedy_if_known() {
+    let problem =
+        |reason: &str| json!({"reason": reason, "namespace": "cd", "name": "map", "message": "it\nfails"});
+    let mut answer = fleet_answer();
+    answer["held_deletions"] = json!({});
+    assert!(!fleet_of(answer.clone()).row("there").unwrap().has_problem());
+    answer["agents"][2]["argocd_problems"] = json!([problem("SecretKeyMissing"), problem("OfLaterRelease")]);
+    let fleet = fleet_of(answer);
+    let row = fleet.row("there").unwrap();
+    assert!(row.has_problem());
+    assert_eq!(json!(row)["argocdProblems"][0], problem("SecretKeyMissing"));
+    let [known, remedy, unknown] = row.argocd_problem_lines().try_into().unwrap();
+    assert_eq!([known, unknown], [r"warning: on there, it\nfails"; 2]);
+    assert!(remedy.contains("kubectl --context there --namespace cd patch secret argocd-secret"), "{remedy}");
+}
+
+#[test]
 fn answer_of_newer_principal_is_read() {
     let mut answer = fleet_answer();
     answer["agents"][0]["state"] = json!("draining");

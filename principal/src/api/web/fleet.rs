@@ -245,6 +245,10 @@ impl Agent {
                 proxy_requests: counters.proxy_requests,
                 certificate_expiry: status.and_then(|status| status.certificate_expiry),
                 certificate_due: status.and_then(|status| status.certificate_due),
+                argocd_problems: principal
+                    .agents
+                    .get(&entry.name)
+                    .map_or_else(Vec::new, |agent| agent.argocd_problems()),
             },
         };
         Self { summary, command: entry.command(), pause: entry.part, applications }

@@ -1,0 +1,99 @@
+//! Problems that an agent finds in the setup of its cluster's Argo CD, and that need a person.
+//!
+//! An agent sends only what it has found. The remedy is worded by the process that shows it, so that a cluster cannot choose a
+//! command that an administrator pastes into a shell.
+
+use serde::{Deserialize, Serialize};
+
+use super::argocd::{SECRET, SECRET_KEY};
+use super::selector::is_label_text;
+use super::text::abridged;
+
+/// The most problems that are kept for one cluster.
+pub const MAX_PROBLEMS: usize = 32;
+
+/// The reasons that this release knows.
+pub mod reason {
+    /// `argocd-secret` lacks `server.secretkey`, and the API server refuses the agent's write.
+    pub const SECRET_KEY_MISSING: &str = "SecretKeyMissing";
+    /// Another owner of `argocd-secret` keeps removing `server.secretkey`.
+    pub const SECRET_KEY_REMOVED: &str = "SecretKeyRemoved";
+    /// The control plane's settings are not merged into `argocd-cm`, because the controller would miss the change.
+    pub const SETTINGS_HELD: &str = "SettingsHeld";
+    /// Another owner of a ConfigMap keeps reverting the entries of the control plane.
+    pub const MERGE_REVERTED: &str = "MergeReverted";
+}
+
+/// A problem with one object of a cluster's Argo CD. It lasts for as long as the agent reports it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ArgoCdProblem {
+    /// The kind of problem: `SecretKeyMissing`, `SecretKeyRemoved`, `SettingsHeld` or `MergeReverted`. Agents of later releases
+    /// may report others.
+    pub reason: String,
+    /// The namespace of the object on the cluster.
+    pub namespace: String,
+    /// The name of the object on the cluster.
+    pub name: String,
+    /// What is wrong, and why.
+    pub message: String,
+}
+
+impl ArgoCdProblem {
+    /// Shortens the message. Returns `None` if another field has a text that is not safe in a command.
+    pub fn sanitized(self) -> Option<Self> {
+        let is_valid = [&self.reason, &self.namespace, &self.name].iter().all(|text| is_label_text(text));
+        is_valid.then(|| Self { message: abridged(&self.message), ..self })
+    }
+
+    /// Returns what a person should do, or `None` if this release does not know the reason. `kubectl` is the beginning of a
+    /// command that reaches the cluster.
+    pub fn remedy(&self, kubectl: &str) -> Option<String> {
+        let Self { reason, namespace, name, .. } = self.clone().sanitized()?;
+        let kubectl = format!("{kubectl} --namespace {namespace}");
+        match reason.as_str() {
+            reason::SECRET_KEY_MISSING => Some(format!(
+                "let the agent update that Secret, as its chart does, or set the key yourself: {kubectl} patch secret {SECRET} \
+                 --patch \"stringData: {{{SECRET_KEY}: '$(head -c 32 /dev/urandom | base64)'}}\""
+            )),
+            reason::SECRET_KEY_REMOVED => Some(format!(
+                "add {SECRET_KEY} with a random value to the source from which that Secret is made"
+            )),
+            reason::SETTINGS_HELD => Some(format!(
+                "make sure that the Secret {SECRET} exists and has that key, and that the agent may list and watch it"
+            )),
+            reason::MERGE_REVERTED => Some(format!(
+                "give that owner the same entries, or have it ignore them; it may be among these field managers: {kubectl} get \
+                 configmap {name} --show-managed-fields --output 'jsonpath={{..manager}}'"
+            )),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn problem(reason: &str, namespace: &str) -> ArgoCdProblem {
+        ArgoCdProblem {
+            reason: reason.to_owned(),
+            namespace: namespace.to_owned(),
+            name: SECRET.to_owned(),
+            message: "x".repeat(10_000),
+        }
+    }
+
+    #[test]
+    fn remedy_with_unsafe_name_is_withheld() {
+        assert!(problem(reason::SECRET_KEY_MISSING, "argocd").remedy("kubectl").is_some());
+        assert_eq!(problem(reason::SECRET_KEY_MISSING, "a; b").remedy("kubectl"), None);
+    }
+
+    #[test]
+    fn problem_of_later_release_is_kept_without_remedy() {
+        let kept = problem("VersionDiffers", "argocd").sanitized().unwrap();
+        assert!(kept.message.len() < 1000);
+        assert_eq!(kept.remedy("kubectl"), None);
+    }
+}
