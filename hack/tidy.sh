@@ -76,6 +76,7 @@ principal_common=(
 )
 agent_common=(
   app              # creates, connects and starts all features
+  argocd_problems  # the problems of the cluster's Argo CD, which several features find and one reports
   argocd_settings  # the settings of the cluster's Argo CD, which several features read
   component        # the interface by which features are started and told of changes
   earlier_releases # the accommodations of earlier releases

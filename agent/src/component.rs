@@ -15,6 +15,7 @@ use tiphys_sync::session::topic::Topic;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::argocd_problems::ArgoCdProblems;
 use crate::fleet::sessions::principal::Principal;
 
 /// The parts of the agent that all features share, and get when they build their components: the Kubernetes client, the state of
@@ -26,6 +27,7 @@ pub(crate) struct Context {
     tasks: Tasks,
     stop: CancellationToken,
     serves_manifests: bool,
+    argocd_problems: ArgoCdProblems,
 }
 
 impl Context {
@@ -37,7 +39,20 @@ impl Context {
         stop: CancellationToken,
         serves_manifests: bool,
     ) -> Self {
-        Self { client, principal, connected, tasks, stop, serves_manifests }
+        Self {
+            client,
+            principal,
+            connected,
+            tasks,
+            stop,
+            serves_manifests,
+            argocd_problems: ArgoCdProblems::default(),
+        }
+    }
+
+    /// Returns the problems of this cluster's Argo CD, which the control plane shows.
+    pub(crate) fn argocd_problems(&self) -> ArgoCdProblems {
+        self.argocd_problems.clone()
     }
 
     /// Returns true if the agent stands in for the repo-server of a cluster without Git access.

@@ -14,6 +14,7 @@
 
 pub mod addons;
 pub mod app;
+mod argocd_problems;
 mod argocd_settings;
 mod component;
 pub mod delivery;

@@ -2,6 +2,7 @@
 
 mod autonomous;
 mod claims;
+mod contention;
 mod deletion;
 mod event_recorder;
 mod inbound;
@@ -11,6 +12,7 @@ pub(crate) mod options;
 mod outbound;
 mod resource_watch;
 mod resync;
+mod secret_key;
 mod spec;
 mod status;
 
@@ -41,12 +43,17 @@ use self::options::SyncSettings;
 use self::outbound::{Outbound, Subject};
 use self::resource_watch::ResourceWatch;
 use self::resync::Resync;
+use self::secret_key::SecretKey;
 use self::spec::catalog_imports::Imports;
 use self::spec::copies::Copies;
+use self::spec::merges::Merges;
 use self::spec::outdated::OutdatedCopies;
 use self::status::children::BrokenChildren;
 use crate::argocd_settings::SettingsWatch;
 use crate::component::{Component, Context, PlainTopic};
+
+/// The field manager of the agent's writes. Users name it to have other tools ignore the entries that the agent merges.
+const FIELD_MANAGER: &str = "tiphys-agent";
 
 /// The synchronisation as the rest of the agent sees it: its components, and the steps that it takes in each session.
 pub(crate) struct Synchronisation {
@@ -93,7 +100,10 @@ impl Synchronisation {
         let (stores, informers) = Stores::watch(&client, options);
         let event_recorder = ResourceEventRecorder::new(recorder.clone());
         let rules = reconciler_rules(settings, &event_recorder);
-        let reconciler = Arc::new(Reconciler::new(stores, Backend::new(client.clone()), rules));
+        let backend = Backend::managed_by(client.clone(), FIELD_MANAGER);
+        let reconciler = Arc::new(Reconciler::new(stores, backend, rules));
+        let secret_key = Arc::new(SecretKey::new(context));
+        let merges = Arc::new(Merges::new(context, reconciler.clone(), secret_key.subscribe()));
 
         let outbound = Arc::new(Outbound::new(
             principal,
@@ -127,7 +137,9 @@ impl Synchronisation {
         let components: Vec<Arc<dyn Component>> = vec![
             Arc::new(ResourceWatch::new(outbound.clone(), resync, recorder, informers)),
             argocd_settings,
+            secret_key,
             outbound.clone(),
+            merges,
             copies.clone(),
             absent,
             Arc::new(OutdatedCopies::new(outbound.clone())),

@@ -1,5 +1,5 @@
 //! Reports about this cluster to the control plane: its health, the statistics that its Argo CD keeps in Redis, and its "facts",
-//! which are the versions of Kubernetes and Argo CD, and the entries of the ConfigMap `tiphys-cluster-facts`.
+//! which are the versions of Kubernetes and Argo CD, the problems of that Argo CD, and the entries of the ConfigMap `tiphys-cluster-facts`.
 
 mod argocd_version;
 pub(crate) mod controller;
@@ -25,6 +25,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::controller::ControllerWatch;
+use crate::argocd_problems::ArgoCdProblems;
 use crate::component::{Component, Context, ResourceChange, WaitingFor};
 use crate::fleet::sessions::principal::Principal;
 use crate::fleet::sessions::report::ReportTopic;
@@ -60,6 +61,7 @@ pub(crate) struct ClusterReports {
     principal: Arc<Principal>,
     facts: Arc<ReportTopic<ClusterFacts>>,
     health: Arc<ReportTopic<Health>>,
+    argocd_problems: ArgoCdProblems,
     source: HealthSource,
     /// Adds a stall of Argo CD's application controller to the health. With `None`, the controller is not checked, and its
     /// version is not read.
@@ -98,6 +100,7 @@ impl ClusterReports {
             principal: Arc::clone(principal),
             facts: Arc::new(ReportTopic::new(facts::REPORT, Arc::clone(principal.outbox()))),
             health: Arc::new(ReportTopic::new(health::REPORT, Arc::clone(principal.outbox()))),
+            argocd_problems: context.argocd_problems(),
             source,
             controller,
             cache,
@@ -124,7 +127,10 @@ impl Component for ClusterReports {
                     health::follow_machine(&self.health, problem.clone(), *interval).await;
                 }
                 HealthSource::ApiServer { store, applications, readiness } => {
+                    let report_problems =
+                        |problems| self.facts.update(|facts| facts.argocd_problems = problems);
                     tokio::join!(
+                        self.argocd_problems.follow(report_problems),
                         facts::follow(&self.facts, &self.client, self.principal.namespaces().own()),
                         health::follow_api_server(&self.health, store, applications, readiness),
                     );

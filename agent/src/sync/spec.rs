@@ -2,5 +2,6 @@
 
 pub(crate) mod catalog_imports;
 pub(crate) mod copies;
+pub(crate) mod merges;
 pub(crate) mod outdated;
 pub(crate) mod to_local;

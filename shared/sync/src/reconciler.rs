@@ -35,7 +35,7 @@ use tiphys_rules::sync::resync::digest::Scope;
 use tiphys_rules::sync::{annotations, backup, refused};
 use tokio::time::Instant;
 
-pub use self::gate::Gate;
+pub use self::gate::{Gate, MergeGate};
 use super::backend::{Backend, Error};
 
 /// How long `Reconciler::accept` retries a write while the API server is unavailable. It then returns the error, but the change
@@ -155,6 +155,8 @@ pub struct Reconciler {
     backend: Backend,
     /// Holds back specs and deletions of Applications. Only a managed agent has it.
     gate: OnceLock<Arc<dyn Gate>>,
+    /// Holds back merges of ConfigMaps. Only an agent has it.
+    merge_gate: OnceLock<Arc<dyn MergeGate>>,
     /// A lock for each resource that is being written, so that writes to one resource never overlap.
     busy: Mutex<HashMap<ResourceKey, Arc<tokio::sync::Mutex<()>>>>,
     /// Resources to reconcile in the background.
@@ -180,6 +182,7 @@ impl Reconciler {
             rules,
             backend,
             gate: OnceLock::new(),
+            merge_gate: OnceLock::new(),
             busy: Mutex::default(),
             queue: WorkQueue::default(),
             altered: WorkQueue::default(),

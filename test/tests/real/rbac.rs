@@ -275,6 +275,14 @@ async fn autonomous_agent_and_principal_need_their_roles() {
     delete(&here, "guestbook").await;
     Fleet::until_gone(&shown, "guestbook").await;
 
+    let secrets = fleet.at_cluster(Kind::Repository, &name);
+    let empty = object(json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "argocd-secret"}}));
+    secrets.create(&PostParams::default(), &empty).await.unwrap();
+    Fleet::until_is(&secrets, "argocd-secret", "the key", |it| {
+        it.data["data"]["server.secretkey"].is_string()
+    })
+    .await;
+
     here.create(&PostParams::default(), &application("unanswered", "main")).await.unwrap();
     until_stall_is_examined(&mut fleet, &name, &autonomous).await;
 
@@ -284,7 +292,7 @@ async fn autonomous_agent_and_principal_need_their_roles() {
     autonomous.assert_roles_fit_except(&["configmaps"]).await;
     assert!(!principal.may("delete", "namespaces", "").await, "it may delete namespaces");
     assert!(!autonomous.may("create", "applications", &namespace).await, "it may make applications");
-    assert!(!autonomous.may("update", "secrets", &namespace).await, "it may write secrets");
+    assert!(!autonomous.may("update", "secrets", &namespace).await, "it may write all secrets");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,7 +4,7 @@
 {{- $managed := eq (include "tiphys-agent.param" (list . "agent.mode")) "managed" }}
 {{- $freezes := and (not $managed) (eq (include "tiphys-agent.param" (list . "agent.fleet-control")) "freeze") }}
 # A managed agent creates, updates and deletes copies of the control plane's resources. An autonomous one writes only
-# refreshes and operations to Applications.
+# refreshes and operations to Applications, and a missing key to Argo CD's Secret.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -27,6 +27,11 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [create]
+  # Adds `server.secretkey` if it is missing, without which Argo CD misses changes of its settings.
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: [argocd-secret]
+    verbs: [update]
 {{- end }}
 {{- if or $managed $freezes }}
   # Active pauses, for a restart while disconnected.

@@ -1,6 +1,7 @@
-//! The interface through which a feature of a managed agent holds back specs and deletions of Applications.
+//! The interfaces through which features of a managed agent hold back specs and deletions of Applications, and merges of
+//! ConfigMaps.
 //!
-//! The mirror keeps the state that the owner wants, so a resync finds no difference while the gate holds that back.
+//! The mirror keeps the state that the owner wants, so a resync finds no difference while a gate holds that back.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -25,7 +26,20 @@ pub trait Gate: Debug + Send + Sync {
     fn on_operation(&self, key: &ResourceKey, operation: Operation<'_>) -> bool;
 }
 
+/// Decides whether the control plane's entries are merged into one of the cluster's ConfigMaps now. When it allows a merge that it
+/// has refused, the feature has to call [`Reconciler::mark`].
+pub trait MergeGate: Debug + Send + Sync {
+    /// Returns false if the ConfigMap of this kind must be left as it is. The reconciler calls this for each decision, and holds no
+    /// lock of the mirror or the stores meanwhile.
+    fn allows(&self, kind: Kind, wanted: &Object) -> bool;
+}
+
 impl Reconciler {
+    /// Sets the gate for merged ConfigMaps. A reconciler has only one: further calls are ignored.
+    pub fn set_merge_gate(&self, gate: Arc<dyn MergeGate>) {
+        self.merge_gate.get_or_init(|| gate);
+    }
+
     /// Sets the gate for Applications. A reconciler has only one: further calls are ignored.
     pub fn set_gate(&self, gate: Arc<dyn Gate>) {
         self.gate.get_or_init(|| gate);
@@ -34,6 +48,12 @@ impl Reconciler {
     /// Returns the state that a resource may have now, or `None` if it must be left as it is.
     pub(super) fn allowed(&self, key: &ResourceKey, existing: Option<&Object>) -> Option<Desired> {
         let desired = self.mirror.lock().desired_for(key, existing)?;
+        if key.kind.merged_entries().is_some()
+            && let Desired::Present(wanted) = &desired
+            && self.merge_gate.get().is_some_and(|gate| !gate.allows(key.kind, wanted))
+        {
+            return None;
+        }
         match self.gate.get() {
             Some(gate) if key.kind == Kind::Application => gate.allowed(key, desired, existing),
             Some(_) | None => Some(desired),

@@ -2,6 +2,7 @@
 
 pub(crate) mod configuration;
 pub(crate) mod managed;
+pub(crate) mod other_owners;
 pub(crate) mod recreation;
 pub(crate) mod refusals;
 pub(crate) mod unreadable;

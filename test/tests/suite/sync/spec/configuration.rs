@@ -5,7 +5,7 @@ use kube::api::{Api, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use tiphys_model::Kind;
-use tiphys_model::argocd::{SETTINGS, annotation, label};
+use tiphys_model::argocd::{SECRET, SETTINGS, annotation, label};
 use tiphys_model::resource::{KNOWN_HOSTS, TLS_CERTS};
 use tiphys_test::installation::figure;
 
@@ -19,12 +19,17 @@ async fn fleet(by_destination: bool, syncs_everything: bool) -> Fleet {
     fleet
 }
 
-async fn create(api: &Api<DynamicObject>, object: Value) {
+pub(super) async fn create(api: &Api<DynamicObject>, object: Value) {
     api.create(&PostParams::default(), &serde_json::from_value(object).unwrap()).await.unwrap();
 }
 
-fn config_map(name: &str, data: &Value) -> Value {
+pub(super) fn config_map(name: &str, data: &Value) -> Value {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data})
+}
+
+/// Argo CD's Secret as its manifests install it.
+pub(super) fn empty_argocd_secret() -> Value {
+    json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": SECRET}})
 }
 
 fn secret(name: &str, kind: &str, data: &Value) -> Value {
@@ -32,7 +37,7 @@ fn secret(name: &str, kind: &str, data: &Value) -> Value {
     json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": data})
 }
 
-async fn until_data(api: &Api<DynamicObject>, name: &str, data: Value) {
+pub(super) async fn until_data(api: &Api<DynamicObject>, name: &str, data: Value) {
     Fleet::until_is(api, name, &format!("{name} with {data}"), |map| map.data["data"] == data).await;
 }
 
@@ -73,6 +78,7 @@ async fn controller_settings_are_sent_without_other_keys() {
         (fleet.at_control(Kind::Settings, "edge"), fleet.at_cluster(Kind::Settings, "edge"));
     let own = json!({"url": "edge", "resource.exclusions": "own"});
     create(&cluster, config_map(SETTINGS, &own)).await;
+    create(&fleet.at_cluster(Kind::Repository, "edge"), empty_argocd_secret()).await;
     create(
         &control,
         config_map(SETTINGS, &json!({"url": "hub", "dex.config": "x", "resource.exclusions": "all"})),
@@ -91,6 +97,9 @@ async fn exclusions_follow_url_of_each_cluster() {
     let exclusions = |rules: &str| json!({"resource.exclusions": rules});
     let edge = fleet.at_cluster(Kind::Settings, "edge");
     let other = fleet.at_cluster(Kind::Settings, "other");
+    for agent in ["edge", "other"] {
+        create(&fleet.at_cluster(Kind::Repository, agent), empty_argocd_secret()).await;
+    }
     create(&edge, config_map(SETTINGS, &exclusions("own"))).await;
     create(&other, config_map(SETTINGS, &exclusions("own"))).await;
     let rules = exclusions("- {kinds: [Secret], clusters: ['https://shops.*']}");
