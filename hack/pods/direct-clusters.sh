@@ -36,7 +36,6 @@ workloads >"$scratch/before"
 
 follow first-cluster '[12]\.'
 follow argo-cd-setup Components
-[[ $ARGOCD_VERSION != 3.[23].* ]] || follow argo-cd-setup 'Argo CD 3'
 follow direct-clusters '[0-9]'
 edge delete clusterrolebinding argocd-manager
 commit second

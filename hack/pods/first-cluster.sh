@@ -31,6 +31,7 @@ step "the guide takes $commands commands, and both Applications have their trees
 [ "$commands" -eq 3 ]
 eventually says 'Synced +Healthy' tiphys apps guestbook
 eventually is_deployed first guestbook
+[ -n "$(edge get secret argocd-secret --output 'jsonpath={.data.server\.secretkey}')" ]
 for application in guestbook existing; do eventually has_tree_and_logs $application; done
 eventually says '^0 errors, 0 warnings' tiphys validate agent
 

@@ -1,7 +1,6 @@
 //! The commands that install Argo CD Core on a cluster that has no Argo CD.
 
 use tiphys_kube::client::Access;
-use tiphys_model::versions::MinorVersion;
 
 use crate::operator::installation::workloads;
 use crate::operator::shell::{kubectl, quoted};
@@ -12,13 +11,10 @@ const NAMESPACE: &str = "argocd";
 /// Argo CD's manifests, its Helm chart and its operator all give the controller's workload these labels.
 const CONTROLLER: &str =
     "app.kubernetes.io/part-of=argocd,app.kubernetes.io/component=application-controller";
-/// Before this version, the controller needs a key that only Argo CD's server generates.
-const RUNS_WITHOUT_KEY_SINCE: MinorVersion = MinorVersion { major: 3, minor: 4 };
 
 pub(super) struct ArgoCdCore {
     /// The URL or the file with the manifests.
     manifests: String,
-    needs_key: bool,
 }
 
 impl ArgoCdCore {
@@ -34,26 +30,23 @@ impl ArgoCdCore {
             None if namespace == NAMESPACE => manifests_url(version?),
             None => return None,
         };
-        let minor = version.and_then(MinorVersion::parse);
-        Some(Self { manifests, needs_key: minor.is_some_and(|minor| minor < RUNS_WITHOUT_KEY_SINCE) })
+        Some(Self { manifests })
     }
 
     /// Returns the text for a POSIX shell. It does nothing unless the cluster says that it has no application controller.
     pub(super) fn script(&self, cluster: &Access, namespace: &str) -> String {
         let kubectl = kubectl(cluster, namespace);
         let namespace = quoted(namespace);
-        let mut steps = vec![
+        let steps = [
             format!(
                 "{{ {kubectl} get namespace {namespace} >/dev/null 2>&1 ||\n    {kubectl} create namespace {namespace}; }}"
             ),
             format!("{kubectl} apply --server-side \\\n    --filename {}", quoted(&self.manifests)),
+            // Redis' pod creates the Secret with its password, which the agent reads only when it starts.
+            format!(
+                "{kubectl} rollout status deployments,statefulsets --timeout 5m \\\n    --selector app.kubernetes.io/part-of=argocd"
+            ),
         ];
-        if self.needs_key {
-            let patch = r#""stringData: {server.secretkey: '$(head -c 32 /dev/urandom | base64)'}""#;
-            steps.push(format!("{kubectl} patch secret argocd-secret \\\n    --patch {patch}"));
-        }
-        // Redis' pod creates the Secret with its password, which the agent reads only when it starts.
-        steps.push(format!("{kubectl} rollout status deployments,statefulsets --timeout 5m \\\n    --selector app.kubernetes.io/part-of=argocd"));
         format!(
             "if controllers=$({kubectl} get deployments,statefulsets --all-namespaces --output name \\\n  \
              --selector {CONTROLLER}) && [ -z \"$controllers\" ]; then\n  {}\nfi",
@@ -89,11 +82,9 @@ mod tests {
 
     #[test]
     fn script_installs_only_where_no_controller_is() {
-        let core = ArgoCdCore { manifests: "my file".to_owned(), needs_key: true };
+        let core = ArgoCdCore { manifests: "my file".to_owned() };
         let script = core.script(&Access::default(), "argocd");
-        for (lookup, expected) in
-            [("true", "apply\npatch\nrollout\n"), ("echo statefulset/a", ""), ("false", "")]
-        {
+        for (lookup, expected) in [("true", "apply\nrollout\n"), ("echo statefulset/a", ""), ("false", "")] {
             let kubectl = format!("kubectl() {{ if [ $3 = get ]; then {lookup}; else echo $3; fi; }}");
             let ran = Command::new("sh").arg("-ec").arg(format!("{kubectl}\n{script}")).output().unwrap();
             assert!(ran.status.success(), "{lookup}: {ran:?}");
