@@ -28,7 +28,9 @@ spec:
         automated: {selfHeal: true}
         # The CRDs are too large for client-side apply.
         syncOptions: [ServerSideApply=true, RespectIgnoreDifferences=true]
-      # The agent writes these two.
+      # The agent writes to these. In argocd-cm, the keys that it has not written still follow the source.
       ignoreDifferences:
+        - {kind: ConfigMap, name: argocd-cm, managedFieldsManagers: [tiphys-agent]}
+        - {kind: ConfigMap, name: argocd-tls-certs-cm, managedFieldsManagers: [tiphys-agent]}
         - {kind: ConfigMap, name: argocd-ssh-known-hosts-cm, jsonPointers: [/data]}
         - {kind: ConfigMap, name: argocd-gpg-keys-cm, jsonPointers: [/data, /metadata/annotations, /metadata/labels]}
