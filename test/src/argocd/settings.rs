@@ -12,7 +12,8 @@ pub const TLS_CERTS: &str = "argocd-tls-certs-cm";
 const HEALTH: &str =
     "return {status = (obj.metadata.labels or {}).health or 'Healthy', message = 'by its label'}";
 
-/// Creates the settings that Argo CD's manifests install. The clusters get their projects from the control plane.
+/// Creates the settings that Argo CD's manifests install. The clusters get their projects from the control plane. Their Secret is
+/// empty, because only Argo CD's server fills it.
 pub async fn settings(client: &Client, is_control_plane: bool) -> anyhow::Result<()> {
     let part = json!({"app.kubernetes.io/part-of": "argocd"});
     let frozen = "- projectName: freeze\n  labelSelector: {matchLabels: {tier: frozen}}\n";
@@ -29,19 +30,18 @@ pub async fn settings(client: &Client, is_control_plane: bool) -> anyhow::Result
         }),
     )
     .await?;
-    create(
-        client,
-        json!({
-            "apiVersion": "v1", "kind": "Secret",
-            "metadata": {"name": "argocd-secret", "namespace": ARGOCD, "labels": part},
-            "stringData": {
-                "server.secretkey": "0123456789abcdef0123456789abcdef",
-                "admin.password": "x",
-                "admin.passwordMtime": "2026-01-01T00:00:00Z",
-            },
-        }),
-    )
-    .await?;
+    let mut secret = json!({
+        "apiVersion": "v1", "kind": "Secret",
+        "metadata": {"name": "argocd-secret", "namespace": ARGOCD, "labels": part},
+    });
+    if is_control_plane {
+        secret["stringData"] = json!({
+            "server.secretkey": "0123456789abcdef0123456789abcdef",
+            "admin.password": "x",
+            "admin.passwordMtime": "2026-01-01T00:00:00Z",
+        });
+    }
+    create(client, secret).await?;
     for name in [TLS_CERTS, "argocd-ssh-known-hosts-cm"] {
         let map =
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "labels": part}});

@@ -125,7 +125,8 @@ pub(crate) const LONG: [&str; 18] = [
 ];
 
 /// Journeys that would disturb others, and so are walked one at a time.
-pub(crate) const EXCLUSIVE: [&str; 21] = [
+pub(crate) const EXCLUSIVE: [&str; 22] = [
+    "customized",
     "hasty",
     "offline",
     "large",

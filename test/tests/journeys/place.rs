@@ -246,7 +246,8 @@ impl Place {
         let folder = name.rsplit(' ').next().unwrap_or(name);
         // The other places show Tiphys without rollouts.
         let has_rollouts = matches!(name, BY_DESTINATION | WITH_PODS);
-        let mut principal = [principal, &["--sync-unscoped-repositories"]].concat();
+        let mut principal =
+            [principal, &["--sync-unscoped-repositories", "--sync-controller-settings"]].concat();
         if has_rollouts {
             principal.extend(["--compare-rollout-manifests=true", "--metrics-login=remote"]);
         }

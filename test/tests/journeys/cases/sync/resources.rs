@@ -3,19 +3,38 @@
 use anyhow::ensure;
 use serde_json::{Value, json};
 
-use crate::cases::{CASCADE, automated, config_map, has_condition, is_gone, is_synced_to, text};
+use crate::cases::{CASCADE, annotated, automated, config_map, has_condition, is_gone, is_synced_to, text};
 use crate::journey::{Journey, wait};
 use crate::place::{ALONE, EDGE, Place, project};
 use crate::view;
 
-/// A health check that `argocd-cm` has on both sides decides about the Application's health.
+/// A health check that `argocd-cm` has on both sides decides about the Application's health. When an administrator excludes a kind
+/// at the control plane, the next sync does not prune its resources.
 pub(crate) async fn customized(on: &Journey<'_>) -> anyhow::Result<()> {
     let metadata = json!({"name": "one", "labels": {"health": "Suspended"}});
-    let first = on.git.commit(&[json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata})]).await?;
-    on.create(on.application(on.name, automated())).await?;
+    let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata});
+    let claim = json!({
+        "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "orders"},
+        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
+    });
+    let claim = annotated(claim, &[("ignore-healthcheck", "true")]);
+    let first = on.git.commit(&[secret.clone(), claim.clone()]).await?;
+    on.create(on.application(on.name, json!({"syncPolicy": {"automated": {"prune": true}}}))).await?;
     let is_suspended = |it: &Value| text(it, "/status/health/status") == "Suspended";
     on.until(on.name, "the health", |it| is_synced_to(&first)(it) && is_suspended(it)).await?;
-    on.same("suspended", on.name).await
+    on.same("suspended", on.name).await?;
+
+    let exclusions = json!([{"apiGroups": [""], "kinds": ["PersistentVolumeClaim"]}]);
+    on.change("ConfigMap", "argocd-cm", json!({"data": {"resource.exclusions": exclusions.to_string()}}))
+        .await?;
+    on.refresh_until(on.name, "the exclusion", has_condition("ExcludedResourceWarning")).await?;
+    let second = on.git.commit(&[secret, claim, config_map("next", "1")]).await?;
+    on.refresh(on.name).await?;
+    let is_applied = |it: &Value| text(it, "/status/operationState/syncResult/revision") == second;
+    on.until(on.name, "the second commit", |it| is_synced_to(&second)(it) && is_applied(it)).await?;
+    let claims = on.deployed("PersistentVolumeClaim").await?;
+    ensure!(claims.iter().all(|found| found.get("orders").is_some()), "the claim was pruned: {claims:?}");
+    Ok(())
 }
 
 /// A custom resource is created and changed with `ServerSideApply=true`. Argo CD needs its type from the API server's
