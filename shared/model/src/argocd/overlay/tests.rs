@@ -4,7 +4,7 @@ use proptest::{collection, option};
 use serde_json::json;
 
 use super::*;
-use crate::argocd::{HealthStatus, SyncStatus};
+use crate::argocd::{HealthStatus, OperationState, SyncStatus};
 
 fn time() -> impl Strategy<Value = Timestamp> {
     (0..2_000_000_000_i64).prop_map(|second| Timestamp::from_second(second).unwrap())
@@ -151,4 +151,129 @@ fn status_stored_by_b02cfb56_is_read_and_written_alike() {
     let Some(LocalSync::Queued(queued)) = &overlay.sync else { panic!("no queued sync") };
     assert_eq!(queued.until, "2026-12-30T14:00:07Z".parse().ok());
     assert_eq!(compose(&report, &overlay), Some(stored));
+}
+
+// The following tests spell out what 0.2.0 stores. If one fails, `wording` has changed a stored format: keep reading the old text.
+
+const STORED_AT: &str = "2027-01-04T10:00:00Z";
+
+/// Splits a stored status, and asserts that this release would store the same.
+fn split_stored(status: &Value) -> (Reported, Overlay) {
+    let stored = PackedJson::new(status);
+    let (report, overlay) = split_status(Some(&stored));
+    assert_eq!(compose(&report, &overlay), Some(stored), "{status}");
+    (report, overlay)
+}
+
+#[test]
+fn holds_stored_by_0_2_0_are_read() {
+    let edit = json!({
+        "type": "ChangeHeld",
+        "message": "the last edit is not deployed: paused; last known state: Synced, Healthy at revision a1",
+    });
+    let in_transit = json!({
+        "type": "ChangeHeld",
+        "message": "the cluster is about to compare the last edit; last known state: Synced, Healthy at revision a1",
+        "lastTransitionTime": STORED_AT,
+    });
+    let deployment = json!({"type": "ChangeHeld", "message": "the deployment waits: paused"});
+    for (condition, hold, is_synced) in [
+        (edit, Hold::Edit("paused".to_owned()), true),
+        (in_transit, Hold::InTransit(STORED_AT.parse().unwrap()), true),
+        (deployment, Hold::Deployment("paused".to_owned()), false),
+    ] {
+        let (report, overlay) = split_stored(&json!({
+            "sync": {"status": "OutOfSync", "revision": "a1"},
+            "health": {"status": "Healthy"},
+            "conditions": [condition],
+        }));
+        assert_eq!(overlay.hold, Some(hold));
+        assert_eq!(report.is_synced(), is_synced);
+    }
+}
+
+#[test]
+fn stall_and_owed_refresh_stored_by_0_2_0_are_read() {
+    let (report, overlay) = split_stored(&json!({
+        "sync": {"status": "Unknown", "revision": "a1"},
+        "health": {"status": "Unknown", "lastTransitionTime": STORED_AT},
+        "conditions": [{
+            "type": "ControllerStalledError",
+            "message": "no comparison; last known state: OutOfSync, Degraded at revision a1",
+            "lastTransitionTime": STORED_AT,
+        }],
+    }));
+    assert_eq!(overlay.outage().map(|outage| outage.kind), Some(OutageKind::Stalled));
+    assert_eq!(report.status().health().status(), Some(HealthStatus::Degraded));
+
+    let (_, overlay) = split_stored(&json!({
+        "reconciledAt": STORED_AT,
+        "conditions": [{
+            "type": "RefreshPending",
+            "message": "the cluster owes a normal refresh, which waits for an outage or a pause",
+            "lastTransitionTime": STORED_AT,
+        }],
+    }));
+    assert_eq!(overlay.owed_refresh.map(|owed| owed.kind), Some(Refresh::Normal));
+    assert_eq!(overlay.unknown, None);
+}
+
+#[test]
+fn notices_stored_by_0_2_0_are_read() {
+    for (kind, message, notice) in [
+        ("SharedHydratorBranchWarning", "why", Notice::SharedHydratorBranch),
+        ("DependencyWarning", "tiphys.io/depends-on is ignored, because why", Notice::IgnoredDependencies),
+        ("DeletionHeldWarning", "why", Notice::DeletionHeld),
+        ("DeletionInProgress", "why", Notice::DeletionInProgress),
+        ("PinnedByRollout", "why", Notice::PinnedByRollout),
+        ("DuplicateControllerError", "why", Notice::DuplicateController),
+    ] {
+        let (_, overlay) = split_stored(&json!({"conditions": [{"type": kind, "message": message}]}));
+        assert_eq!(overlay.notices, [(notice, "why".to_owned().into())].into());
+    }
+}
+
+#[test]
+fn syncs_stored_by_0_2_0_are_read() {
+    let (_, overlay) = split_stored(&json!({"operationState": {
+        "operation": {"sync": {}},
+        "phase": "Running",
+        "message": "Queued until the cluster starts it: paused",
+        "startedAt": STORED_AT,
+    }}));
+    let Some(LocalSync::Queued(queued)) = overlay.sync else { panic!("no queued sync") };
+    assert_eq!((queued.until, queued.reason.as_str()), (None, "paused"));
+
+    for (message, kind, detail) in [
+        ("the cluster has not confirmed this sync: why", FailureKind::Unconfirmed, "why"),
+        ("the cluster has not started this queued sync by noon", FailureKind::Expired, "noon"),
+        ("this sync was not started, because rollout shop pins it", FailureKind::Pinned, "shop pins it"),
+        ("this sync was not sent to the cluster: why", FailureKind::NotSent, "why"),
+        ("Operation terminated while it was queued", FailureKind::Terminated, ""),
+    ] {
+        for (ending, is_only_result) in [("", false), (" (the cluster has no other result)", true)] {
+            let (_, overlay) = split_stored(&json!({
+                "reconciledAt": STORED_AT,
+                "operationState": {
+                    "operation": {"sync": {}},
+                    "phase": if kind == FailureKind::Terminated { "Failed" } else { "Error" },
+                    "message": format!("{message}{ending}"),
+                    "startedAt": STORED_AT,
+                    "finishedAt": STORED_AT,
+                    "syncResult": {"revision": ""},
+                },
+            }));
+            let Some(LocalSync::Failed(failed)) = overlay.sync else { panic!("no failure in {message}") };
+            assert_eq!(failed.failure, Failure { kind, detail: detail.to_owned() });
+            assert_eq!(failed.is_only_result, is_only_result);
+        }
+    }
+}
+
+#[test]
+fn refusals_stored_by_agents_of_0_2_0_are_read() {
+    let message = "this sync was not started, because it would undo the sync that the cluster began at noon. \
+                   The sync before it has not failed";
+    assert!(is_superseded_message(message));
+    assert!(is_mere_refusal(OperationState::new(&json!({"message": message}))));
 }
