@@ -14,8 +14,8 @@ export CARGO_TARGET_DIR ?= $(CURDIR)/target
 # Of the programs in the image.
 export PROFILE ?= dev
 COMPOSE ?= docker compose
-# The commit of the previous release, which is 0.1.0.
-PREVIOUS ?= b02cfb56
+# The commit of the previous release, which is 0.2.0.
+PREVIOUS ?= 950af753
 
 bin := $(CARGO_TARGET_DIR)/debug
 dist := $(CARGO_TARGET_DIR)/dist

@@ -20,7 +20,7 @@ spec:
       source:
         repoURL: registry.example.com/charts
         chart: tiphys-agent
-        targetRevision: 0.2.0
+        targetRevision: 0.3.0
         helm:
           releaseName: tiphys-agent
           # These replace all values of the Helm release. The agent has its certificate, so it needs no join token.

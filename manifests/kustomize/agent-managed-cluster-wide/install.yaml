@@ -9,7 +9,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   podSelector:
     matchLabels:
@@ -62,7 +62,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   maxUnavailable: 1
   unhealthyPodEvictionPolicy: AlwaysAllow
@@ -82,7 +82,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 automountServiceAccountToken: false
 
 ---
@@ -95,7 +95,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 data:
   agent.allowed-namespaces: "*"
   agent.create-namespace: "true"
@@ -119,7 +119,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
   - apiGroups: [""]
     resources: [namespaces]
@@ -134,7 +134,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
   - apiGroups: [""]
     resources: [namespaces]
@@ -150,7 +150,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
   - apiGroups: [argoproj.io]
     resources: [applications]
@@ -165,7 +165,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
   - apiGroups: [argoproj.io]
     resources: [applications]
@@ -182,7 +182,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -201,7 +201,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -219,7 +219,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -237,7 +237,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -249,7 +249,7 @@ subjects:
 
 ---
 # A managed agent creates, updates and deletes copies of the control plane's resources. An autonomous one writes only
-# refreshes and operations to Applications.
+# refreshes and operations to Applications, and a missing key to Argo CD's Secret.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -259,7 +259,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
   # Made from the table of kinds: make generate
   - apiGroups: [""]
@@ -327,7 +327,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -346,7 +346,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   # A disconnected agent is not ready.
   publishNotReadyAddresses: true
@@ -366,7 +366,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   # A disconnected agent is not ready.
   publishNotReadyAddresses: true
@@ -387,7 +387,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   replicas: 1
   strategy:
@@ -420,7 +420,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: argocd-agent-agent
-          image: tiphys:0.2.0
+          image: tiphys:0.3.0
           imagePullPolicy: IfNotPresent
           args: [agent]
           ports:
@@ -602,6 +602,9 @@ spec:
             - name: TIPHYS_AGENT_PROXY_READ_ONLY
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.proxy-read-only, optional: true}
+            - name: TIPHYS_AGENT_PROXY_WRITE_RULES
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: agent.proxy-write-rules, optional: true}
             - name: TIPHYS_AGENT_PROXY_DENY_SECRETS
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.proxy-deny-secrets, optional: true}

@@ -9,7 +9,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   podSelector:
     matchLabels:
@@ -62,7 +62,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   maxUnavailable: 1
   unhealthyPodEvictionPolicy: AlwaysAllow
@@ -82,7 +82,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 automountServiceAccountToken: false
 
 ---
@@ -95,7 +95,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 data:
   agent.creds: "mtls:any"
   agent.healthz.port: "8002"
@@ -116,7 +116,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
   - apiGroups: [""]
     resources: [namespaces]
@@ -131,7 +131,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -143,7 +143,7 @@ subjects:
 
 ---
 # A managed agent creates, updates and deletes copies of the control plane's resources. An autonomous one writes only
-# refreshes and operations to Applications.
+# refreshes and operations to Applications, and a missing key to Argo CD's Secret.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -153,7 +153,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
   # Made from the table of kinds: make generate
   - apiGroups: [""]
@@ -221,7 +221,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -240,7 +240,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   # A disconnected agent is not ready.
   publishNotReadyAddresses: true
@@ -260,7 +260,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   # A disconnected agent is not ready.
   publishNotReadyAddresses: true
@@ -281,7 +281,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   replicas: 1
   strategy:
@@ -314,7 +314,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: argocd-agent-agent
-          image: tiphys:0.2.0
+          image: tiphys:0.3.0
           imagePullPolicy: IfNotPresent
           args: [agent]
           ports:
@@ -496,6 +496,9 @@ spec:
             - name: TIPHYS_AGENT_PROXY_READ_ONLY
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.proxy-read-only, optional: true}
+            - name: TIPHYS_AGENT_PROXY_WRITE_RULES
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: agent.proxy-write-rules, optional: true}
             - name: TIPHYS_AGENT_PROXY_DENY_SECRETS
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.proxy-deny-secrets, optional: true}

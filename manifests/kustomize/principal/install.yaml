@@ -9,7 +9,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   podSelector:
     matchLabels:
@@ -74,7 +74,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   maxUnavailable: 1
   unhealthyPodEvictionPolicy: AlwaysAllow
@@ -94,7 +94,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 automountServiceAccountToken: false
 
 ---
@@ -107,7 +107,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 data:
   principal.allowed-namespaces: "*"
   principal.auth: "mtls:subject:CN=([^,]+)"
@@ -124,7 +124,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
   # Made from the table of kinds: make generate
   - apiGroups: ["argoproj.io"]
@@ -154,7 +154,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
   - apiGroups: [argoproj.io]
     resources: [applications]
@@ -171,7 +171,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -189,7 +189,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -210,7 +210,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
   - apiGroups: [""]
     resources: [secrets]
@@ -244,7 +244,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
   - apiGroups: [""]
     resources: [secrets]
@@ -261,7 +261,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
   # Made from the table of kinds: make generate
   - apiGroups: [""]
@@ -347,7 +347,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
   - apiGroups: [""]
     resources: [secrets]
@@ -366,7 +366,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -385,7 +385,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -405,7 +405,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -424,7 +424,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -445,7 +445,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   type: LoadBalancer
   selector:
@@ -464,7 +464,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   selector:
     app.kubernetes.io/name: argocd-agent-principal
@@ -482,7 +482,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   selector:
     app.kubernetes.io/name: argocd-agent-principal
@@ -500,7 +500,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   selector:
     app.kubernetes.io/name: argocd-agent-principal
@@ -518,7 +518,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   selector:
     app.kubernetes.io/name: argocd-agent-principal
@@ -537,7 +537,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   replicas: 1
   strategy:
@@ -571,7 +571,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: argocd-agent-principal
-          image: tiphys:0.2.0
+          image: tiphys:0.3.0
           imagePullPolicy: IfNotPresent
           args: [principal]
           ports:

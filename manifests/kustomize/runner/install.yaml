@@ -9,7 +9,7 @@ metadata:
     app.kubernetes.io/name: tiphys-runner
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: runner
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   podSelector:
     matchLabels:
@@ -43,7 +43,7 @@ metadata:
     app.kubernetes.io/name: tiphys-runner
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: runner
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 automountServiceAccountToken: false
 ---
 # The agent reaches the runner by a port-forward.
@@ -56,7 +56,7 @@ metadata:
     app.kubernetes.io/name: tiphys-runner
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: runner
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
   - apiGroups: [""]
     resources: [pods]
@@ -74,7 +74,7 @@ metadata:
     app.kubernetes.io/name: tiphys-runner
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: runner
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -93,7 +93,7 @@ metadata:
     app.kubernetes.io/name: tiphys-runner
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: runner
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   replicas: 1
   # Never run two pods: one journal knows which runs have started.
@@ -125,7 +125,7 @@ spec:
       initContainers:
         # The programs are static, so they run in every image.
         - name: programs
-          image: tiphys:0.2.0
+          image: tiphys:0.3.0
           imagePullPolicy: IfNotPresent
           args: [runner, copy, /opt/tiphys]
           resources:

@@ -143,6 +143,9 @@
 - name: TIPHYS_AGENT_PROXY_READ_ONLY
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.proxy-read-only, optional: true}
+- name: TIPHYS_AGENT_PROXY_WRITE_RULES
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.proxy-write-rules, optional: true}
 - name: TIPHYS_AGENT_PROXY_DENY_SECRETS
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.proxy-deny-secrets, optional: true}

@@ -9,7 +9,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
   - apiGroups: ["*"]
     resources: ["*"]
@@ -29,7 +29,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: agent
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole

@@ -9,7 +9,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
   - apiGroups: [argoproj.io]
     resources: [applications, applicationsets]
@@ -26,7 +26,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -46,7 +46,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
   - apiGroups: [argoproj.io]
     resources: [appprojects]
@@ -64,7 +64,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
