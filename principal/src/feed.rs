@@ -177,12 +177,13 @@ mod tests {
     fn status_joins_revisions_and_bounds_texts() {
         let application = json!({
             "metadata": {"namespace": "a", "name": "shop"},
-            "status": {"sync": {"status": "Synced", "revisions": ["1", "2"]}, "health": {"status": "x".repeat(5000)}},
+            "status": {"sync": {"status": "Synced", "revisions": ["1", "2".repeat(5000)]}, "health": {"status": "x".repeat(5000)}},
         });
         let status = ApplicationStatus::of(&serde_json::from_value(application).unwrap());
+        assert!(status.revision.starts_with("1,22"), "{}", status.revision);
         assert_eq!(
-            (status.revision.as_str(), status.sync.as_str(), status.health.len()),
-            ("1,2", "Synced", MAX_TEXT)
+            (status.revision.len(), status.sync.as_str(), status.health.len()),
+            (MAX_TEXT, "Synced", 64)
         );
     }
 }
