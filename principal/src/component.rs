@@ -71,12 +71,12 @@ pub(crate) trait Component: Any + Send + Sync {
     /// Is called with each change of a synchronised resource that an informer reports, also before all components are ready.
     fn on_resource(&self, _change: &ResourceChange<'_>) {}
 
-    /// Is called with each new state of an agent's cluster Secret. `metadata` is `None` if the Secret is gone, or now
+    /// Is called with each new state of a Secret that names an agent. `metadata` is `None` if the Secret is gone, or now
     /// belongs to another agent.
     fn on_cluster_secret(&self, _agent: &AgentName, _name: &str, _metadata: Option<&ObjectMeta>) {}
 
-    /// Is called when a cluster Secret of the agent was added or deleted, or has another name, URL, AppProject or list of
-    /// namespaces. If the last one was deleted during a session, it is called again some time after the agent has left.
+    /// Is called when the Secret that counts for the agent was added, replaced or lost, or has another name, URL, AppProject or
+    /// list of namespaces. If it stays lost, it is called again some time after the agent has left.
     fn on_cluster(&self, _agent: &AgentName) {}
 
     /// Is called when a rollout gives the agent another spec of an Application, or no longer makes it wait. `was_withheld` is

@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
 use kube::api::ListParams;
+use tiphys_admin::agent_registry;
 use tiphys_kube::client::is_forbidden;
 use tiphys_kube::cluster_secret;
 use tiphys_model::AgentName;
 use tiphys_model::argocd::label;
+use tiphys_principal::routing::Clusters;
 
 use super::site::Site;
 use super::write;
@@ -42,10 +44,14 @@ pub(crate) async fn find_cluster_secrets(site: &Site, agent: &AgentName) -> Resu
     Ok(found)
 }
 
-/// Like [`find_cluster_secrets`], but fails if the agent has none.
-async fn cluster_secrets_of(site: &Site, agent: &AgentName) -> Result<Vec<Secret>, Failure> {
-    let found = find_cluster_secrets(site, agent).await?;
-    if found.is_empty() { Err(not_registered(site, agent)) } else { Ok(found) }
+/// Returns the name of the Secret that counts for an agent, as the principal chooses it among `secrets`.
+pub(crate) async fn chosen_secret(site: &Site, agent: &AgentName, secrets: &[Secret]) -> Option<String> {
+    let clusters = Clusters::from_secrets(secrets);
+    // For a user who may not read the registry, the choice is that for an agent which has never connected.
+    if let Ok(entry) = agent_registry::read(&site.api(), agent).await {
+        clusters.remember(agent, entry.secret.as_ref());
+    }
+    clusters.secret_name(agent)
 }
 
 pub(crate) fn not_registered(site: &Site, agent: &AgentName) -> Failure {
@@ -57,14 +63,17 @@ pub(crate) fn not_registered(site: &Site, agent: &AgentName) -> Failure {
     .remedy("see `agent list`, register it with `agent create`, or check --principal-context")
 }
 
-/// Returns the only cluster Secret of an agent or, of several, the one with the default name. Fails if it has none, or several
-/// without that name.
+/// Returns the Secret that counts for an agent. If none does, it returns the only one that names the agent, or the one with the
+/// default name, so that commands can correct it.
 pub(crate) async fn cluster_secret_of(site: &Site, agent: &AgentName) -> Result<Secret, Failure> {
-    let found = cluster_secrets_of(site, agent).await?;
+    let found = find_cluster_secrets(site, agent).await?;
     let count = found.len();
+    if count == 0 {
+        return Err(not_registered(site, agent));
+    }
     let names = joined(found.iter().map(ResourceExt::name_any), "");
-    let chosen =
-        found.into_iter().find(|secret| count == 1 || secret.name_any() == cluster_secret::name(agent));
+    let name = chosen_secret(site, agent, &found).await.unwrap_or_else(|| cluster_secret::name(agent));
+    let chosen = found.into_iter().find(|secret| count == 1 || secret.name_any() == name);
     chosen
         .or_fail(format!("there are {count} cluster Secrets for agent {agent}"))
         .remedy(format!("delete all but one of {names}"))

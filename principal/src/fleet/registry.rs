@@ -3,7 +3,7 @@
 //!
 //! The answer combines three sources: the cluster Secrets, the sessions, and the registry's own
 //! [stored entries](agent_registry). An entry records whether the agent was ever accepted, which cluster owns its name,
-//! which versions run there, when it was disconnected, and why it is refused.
+//! which Secret counts for it, which versions run there, when it was disconnected, and why it is refused.
 
 mod outages;
 mod sleep;
@@ -44,7 +44,7 @@ use crate::routing::clusters::{Clusters, Destination};
 /// Delay before changes are written, so that those of thousands of agents are written together.
 const WRITE_DELAY: Duration = Duration::from_secs(1);
 const WRITE_BACKOFF: Schedule = Schedule::between(WRITE_DELAY, Duration::from_secs(60));
-/// After an agent's cluster Secret was deleted, its entry is forgotten once it has had no session for this long.
+/// After an agent's cluster Secret was deleted, it counts as gone once it has had no session for this long.
 const FORGET_REMOVED_AFTER: Duration = Duration::from_secs(10);
 /// How long the set of agents that have Applications is cached, because finding it reads all Applications. It is needed
 /// only while an agent has neither a cluster Secret nor a session.
@@ -66,8 +66,8 @@ pub(crate) struct AgentRegistry {
     shards_status: ReadStatus,
     /// Whether the ConfigMap in which earlier releases record each agent's cluster has been read.
     legacy_status: ReadStatus,
-    /// The agents whose cluster Secret was deleted during a session, each with the last time at which it was seen
-    /// connected.
+    /// The agents that have lost their cluster Secret and do not count as gone yet, each with the last time at which it was
+    /// present.
     leaving: Mutex<BTreeMap<AgentName, Instant>>,
     /// Finds the agents that have Applications.
     search: Box<dyn Fn() -> BTreeSet<AgentName> + Send + Sync>,
@@ -106,6 +106,11 @@ impl Component for AgentRegistry {
         for agent in self.clusters.agents() {
             self.note_secret(&agent);
         }
+        // A Secret may have been deleted while no principal ran.
+        let entries = self.state.lock().entries.clone();
+        for (agent, _) in entries.iter().filter(|(_, entry)| entry.accepted) {
+            self.note_if_leaving(agent);
+        }
         let working = async { tokio::join!(self.keep_written(), self.keep_outages_stored()) };
         cancel.run_until_cancelled(working).await;
         // Without a last write, the next principal would not know an agent that has just connected for the first time.
@@ -113,18 +118,14 @@ impl Component for AgentRegistry {
         let _ = tokio::time::timeout(WRITE_DELAY, self.write()).await;
     }
 
-    /// Disconnects and forgets an agent whose last cluster Secret is gone, so that another cluster may use its name. One that
-    /// is present is not forgotten yet, because the Secret may come back.
+    /// Disconnects an agent whose cluster Secret is gone. Its name becomes free only if users have deleted the agent, because tools
+    /// replace and restore Secrets.
     fn on_cluster(&self, agent: &AgentName) {
         if self.clusters.has(agent) {
             return self.note_secret(agent);
         }
-        if self.is_present(agent) {
-            self.edit(agent, Edit::Register);
-            self.leaving.lock().insert(agent.clone(), Instant::now());
-        } else {
-            self.edit(agent, Edit::Forget);
-        }
+        self.edit(agent, if self.agents.is_removed(agent) { Edit::FreeName } else { Edit::Register });
+        self.note_if_leaving(agent);
         if let Some(known) = self.agents.get(agent) {
             known.mark_removed();
             // This cannot wait for admission's next review: ApplicationSets are about to delete the cluster's Applications.
@@ -144,7 +145,10 @@ impl Component for AgentRegistry {
         }
         let control_planes = claims.control_planes.keys().cloned().collect();
         self.edit(agent, Edit::Accept { cluster: claims.cluster.clone(), control_planes });
-        self.note_secret(agent);
+        if let Some(secret) = self.clusters.secret_identity(agent) {
+            self.edit(agent, Edit::Register);
+            self.edit(agent, Edit::Secret(secret));
+        }
         self.store_reconnection(agent, session.since);
         self.store_agent_version(agent);
     }
@@ -204,17 +208,33 @@ impl AgentRegistry {
     }
 
     /// Returns true if the agent has a cluster Secret, is connected, or was once accepted and not forgotten since, as it is after
-    /// its last Secret is deleted. A destination that names such an agent is not a typing error.
+    /// its Secret is deleted. A destination that names such an agent is not a typing error.
     pub(crate) fn is_known(&self, agent: &AgentName) -> bool {
         self.clusters.has(agent)
             || self.entry_is(agent, |entry| entry.accepted)
             || self.agents.get_connected(agent).is_some()
     }
 
-    /// Notes in the entry of an agent that it has a cluster Secret, if it has both.
+    /// Notes an agent's cluster Secret in its entry, if it has both.
+    ///
+    /// A Secret that differs from the remembered one is noted only at the agent's next connection. Until then it stands in, and the
+    /// remembered one counts again if it was only being replaced.
     fn note_secret(&self, agent: &AgentName) {
-        if self.clusters.has(agent) && self.entry(agent) != Entry::default() {
-            self.edit(agent, Edit::Register);
+        let entry = self.entry(agent);
+        let Some(secret) = self.clusters.secret_identity(agent) else { return };
+        if entry == Entry::default() {
+            return;
+        }
+        self.edit(agent, Edit::Register);
+        if entry.secret.is_none_or(|remembered| remembered.is_same_as(&secret)) {
+            self.edit(agent, Edit::Secret(secret));
+        }
+    }
+
+    /// Begins the time after which an agent without its cluster Secret counts as gone.
+    fn note_if_leaving(&self, agent: &AgentName) {
+        if self.has_lost_secret(agent) {
+            self.leaving.lock().insert(agent.clone(), Instant::now());
         }
     }
 
@@ -235,7 +255,7 @@ impl AgentRegistry {
         self.edit(agent, Edit::Rejoin);
     }
 
-    /// Returns true if the agent is connected, or keeps trying and lacks only its cluster Secret. It keeps its name meanwhile.
+    /// Returns true if the agent is connected, or keeps trying and lacks only its cluster Secret.
     fn is_present(&self, agent: &AgentName) -> bool {
         let is_trying =
             self.entry(agent).refusal(clock::now()).is_some_and(|it| it.reason == RefusalReason::SecretGone);
@@ -360,6 +380,9 @@ impl AgentRegistry {
     fn change(&self, change: impl FnOnce(&mut RegistryState)) {
         let mut state = self.state.lock();
         change(&mut state);
+        for agent in std::mem::take(&mut state.changed) {
+            self.clusters.remember(&agent, state.entries.get(&agent).and_then(|entry| entry.secret.as_ref()));
+        }
         if !state.unwritten.is_empty() {
             self.edited.notify_one();
         }
@@ -382,11 +405,11 @@ impl AgentRegistry {
             for Change { old, new, .. } in shards.changed().await.unwrap_or_default() {
                 let old = old.unwrap_or_default();
                 self.change(|state| state.set_shard(&old, new.as_deref(), is_connected));
-                // `agent delete` marks an agent that has never had a Secret as if it had lost one.
-                for (agent, _) in
-                    old.iter().filter(|(agent, entry)| !entry.registered && self.has_lost_secret(agent))
-                {
-                    self.leaving.lock().insert(agent.clone(), Instant::now());
+                // `agent delete` changes only the entry of an agent that has no Secret.
+                for (agent, entry) in new.iter().flat_map(|new| new.iter()) {
+                    if old.get(agent).is_some_and(|old| old != entry) {
+                        self.note_if_leaving(agent);
+                    }
                 }
             }
         }
@@ -404,9 +427,8 @@ impl AgentRegistry {
         }
     }
 
-    /// Checks the agents whose cluster Secret was deleted during a session. Once such an agent has been disconnected
-    /// for [`FORGET_REMOVED_AFTER`], all components are told again that its cluster is gone, and the registry then forgets
-    /// it.
+    /// Checks the agents that have lost their cluster Secret. Once such an agent has not been present for
+    /// [`FORGET_REMOVED_AFTER`], its sessions are forgotten, and all components are told again that its cluster is gone.
     async fn forget_removed(&self, all: &Components) {
         loop {
             tokio::time::sleep(FORGET_REMOVED_AFTER / 5).await;
@@ -422,9 +444,12 @@ impl AgentRegistry {
                 if !self.has_lost_secret(agent) {
                     continue;
                 }
+                self.edit(agent, Edit::ForgetSessions);
                 for component in all.iter() {
                     component.on_cluster(agent);
                 }
+                // The registry has been told, too.
+                self.leaving.lock().remove(agent);
             }
         }
     }

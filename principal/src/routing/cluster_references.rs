@@ -24,8 +24,8 @@ pub struct ClusterNames {
     pub other_servers: Vec<String>,
     /// The cluster's agent, if these are the names in the control plane's Argo CD.
     pub agent: Option<AgentName>,
-    /// The AppProjects that the cluster is scoped to. Others may use it too, unless they permit only scoped clusters.
-    pub projects: Vec<String>,
+    /// The AppProject that the cluster is scoped to. Others may use it too, unless they permit only scoped clusters.
+    pub project: Option<String>,
     /// Whether this is the cluster in which that Argo CD runs. A cluster Secret there can give it another name or URL, so
     /// only `*` always matches it.
     pub is_own: bool,
@@ -70,9 +70,9 @@ impl ClusterNames {
         }
     }
 
-    /// Adds the names, URLs and projects from another cluster Secret of the same cluster.
+    /// Adds further names and URLs of the same cluster, such as its former ones, or those in its own Argo CD.
     #[must_use]
-    pub(crate) fn with(mut self, other: Self) -> Self {
+    pub(crate) fn with_aliases(mut self, other: Self) -> Self {
         for name in other.names {
             if !self.names.contains(&name) {
                 self.names.push(name);
@@ -83,13 +83,12 @@ impl ClusterNames {
             Some(own) => self.other_servers.extend(other.server.filter(|server| server != own)),
         }
         self.other_servers.extend(other.other_servers);
-        self.projects.extend(other.projects);
         self
     }
 
     /// Returns the present and the former names together, for the rules that restrict a cluster.
     pub(super) fn with_former(&self) -> Self {
-        self.former.iter().cloned().fold(self.clone(), Self::with)
+        self.former.iter().cloned().fold(self.clone(), Self::with_aliases)
     }
 
     fn servers(&self) -> impl Iterator<Item = &String> {
@@ -197,7 +196,7 @@ pub fn translate(spec: &mut Map<String, Value>, from: &ClusterNames, to: &Cluste
     let with_former = from.with_former();
     let mut all_names = with_former.clone();
     if from.is_called_in_cluster {
-        all_names = all_names.with(ClusterNames::in_cluster());
+        all_names = all_names.with_aliases(ClusterNames::in_cluster());
     }
     let windows = translate_windows(take(spec, "syncWindows"), from, &all_names, to);
     let accounts = translate_accounts(take(spec, "destinationServiceAccounts"), &with_former, &all_names, to);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use tiphys_kube::informer::Change;
-use tiphys_model::argocd::{self, Application, ProjectSpec, annotation, label};
+use tiphys_model::argocd::{self, Application, ComparedTo, ProjectSpec, annotation, label};
 use tiphys_model::catalog::EXPORTED_TO;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::pattern::{NamePattern, name_matches};
@@ -115,7 +115,7 @@ impl Mapping {
                 matches!(self.destination(object), Destination::Agent(named) if named == *agent)
             }
             Rule::Destination => self.permits_cluster(object, agent),
-            Rule::NotDenied => self.names_not_denied(object, agent).is_some(),
+            Rule::NotDenied => !self.denies_cluster(object, agent),
             Rule::SourceNamespace => permits_namespace(object, agent.as_str()),
             Rule::GitAccess => !self.renders_for(agent),
             Rule::ProjectOfRepository => match project {
@@ -125,17 +125,20 @@ impl Mapping {
         }
     }
 
-    /// Returns true if a cluster Secret of the agent names the AppProject, or one of the project's destinations matches it.
+    /// Returns true if the agent's cluster Secret names the AppProject, or one of the project's destinations matches it.
     fn permits_cluster(&self, project: &Object, agent: &AgentName) -> bool {
-        let secrets = self.clusters.names_by_secret(agent);
-        if secrets.iter().any(|secret| secret.projects.iter().any(|name| name == project.name())) {
+        let cluster = self.clusters.names(agent);
+        if cluster.project.as_deref() == Some(project.name()) {
             return true;
         }
         let spec = ProjectSpec::of(project);
         !spec.permits_only_project_scoped_clusters()
-            && spec
-                .destinations()
-                .any(|destination| secrets.iter().any(|secret| secret.is_destination(destination.json())))
+            && spec.destinations().any(|destination| cluster.is_destination(destination.json()))
+    }
+
+    fn denies_cluster(&self, project: &Object, agent: &AgentName) -> bool {
+        let cluster = self.clusters.names(agent);
+        ProjectSpec::of(project).destinations().any(|destination| cluster.is_denied(destination.json()))
     }
 
     /// Returns true if the agent matches `--repo-server-agents`: it has no Git access, and the control plane renders its
@@ -195,21 +198,6 @@ impl Mapping {
         if self.by_destination { trimmed_cluster_text(application) } else { application.namespace() }
     }
 
-    /// Returns the names in those cluster Secrets of the agent that an AppProject does not deny, or `None` if it denies all.
-    fn names_not_denied(&self, project: &Object, agent: &AgentName) -> Option<ClusterNames> {
-        let destinations = ProjectSpec::of(project).destinations();
-        let mut secrets = self.clusters.names_by_secret(agent);
-        secrets
-            .retain(|secret| !destinations.clone().any(|destination| secret.is_denied(destination.json())));
-        secrets.into_iter().reduce(ClusterNames::with)
-    }
-
-    /// Returns the names by which an AppProject means the agent's cluster. If it denies one cluster Secret of several, that
-    /// one does not count: otherwise it would deny the whole cluster.
-    pub(crate) fn names_in(&self, project: &Object, agent: &AgentName) -> ClusterNames {
-        self.names_not_denied(project, agent).unwrap_or_else(|| self.clusters.names(agent))
-    }
-
     /// Returns true if a managed agent must have a copy of an object. `project` looks up an AppProject by its name.
     pub(crate) fn belongs_to(
         &self,
@@ -245,31 +233,11 @@ impl Mapping {
     /// else's cluster, the Application contradicts itself and leads nowhere, until it is deleted. `in-cluster`, and names and
     /// URLs that Argo CD does not know, contradict nothing.
     pub fn destination(&self, application: &Object) -> Destination {
-        let found = if self.by_destination {
+        if self.by_destination {
             self.route_by_destination(application)
         } else {
             self.route_by_namespace(application)
-        };
-        match found {
-            Destination::Agent(agent) if application.is_deleting() && self.clusters.has(&agent) => {
-                self.route_to_registered(application, agent)
-            }
-            found => found,
         }
-    }
-
-    /// Returns where an Application of an agent leads that has a cluster Secret, or has had one.
-    ///
-    /// A deletion reaches such a cluster only with a Secret from before it. An ApplicationSet answers a pruned Secret by
-    /// deleting its Applications, and the Secret's return must not remove their workloads.
-    pub(crate) fn route_to_registered(&self, application: &Object, agent: AgentName) -> Destination {
-        let Some(deleted) = &application.metadata.deletion_timestamp else {
-            return Destination::Agent(agent);
-        };
-        if self.clusters.has_since(&agent, deleted) || self.is_for_direct_cluster(application) {
-            return Destination::Agent(agent);
-        }
-        Destination::Nowhere(format!("the application was deleted while agent {agent} had no cluster Secret"))
     }
 
     /// Returns the cluster that an Application's destination names, unless its copy could collide with another one there.
@@ -291,7 +259,7 @@ impl Mapping {
     }
 
     /// Returns the agent of an Application's namespace, unless its destination contradicts that. The destination is not
-    /// checked with `--ignore-destinations`, or while the Application is being deleted.
+    /// checked with `--ignore-destinations`, or while an Application that the agent may have deployed is being deleted.
     fn route_by_namespace(&self, application: &Object) -> Destination {
         let Ok(own) = AgentName::new(application.namespace()) else {
             return Destination::no_such_name(application.namespace());
@@ -299,19 +267,19 @@ impl Mapping {
         let named = Application::of(application).spec().destination();
         // Users of argocd-agent write `in-cluster` for the agent's cluster.
         if self.ignores_destinations
-            || application.is_deleting()
+            || (application.is_deleting() && !is_compared_at_control_plane(application))
             || ClusterNames::in_cluster().is_meant_by(named.json())
         {
             return Destination::Agent(own);
-        }
-        if let Some(why) = self.clusters.contradiction(named.json()) {
-            return Destination::Nowhere(why);
         }
 
         let is_other_cluster = match self.clusters.resolve(named.json()) {
             Destination::Agent(agent) => agent != own && self.clusters.has(&agent),
             // A cluster Secret that has the agent's name but names no agent is probably that of this agent.
             Destination::Other => named.name() != own.as_str(),
+            Destination::Nowhere(why) if self.clusters.is_in_ignored_secret(named.json()) => {
+                return Destination::Nowhere(why);
+            }
             Destination::Nowhere(_) | Destination::Unread => false,
         };
         if !is_other_cluster {
@@ -333,7 +301,7 @@ impl Mapping {
 
     /// Returns true if an Application's destination is the control plane's own cluster, or another one without an agent. It is
     /// false if the destination's name equals the Application's namespace, because that probably means this namespace's agent.
-    pub(crate) fn is_for_direct_cluster(&self, application: &Object) -> bool {
+    pub fn is_for_direct_cluster(&self, application: &Object) -> bool {
         let named = Application::of(application).spec().destination();
         named.name() != application.namespace() && self.clusters.resolve(named.json()) == Destination::Other
     }
@@ -413,6 +381,14 @@ impl Mapping {
         let project = project_of_repository(repository).and_then(|name| project(&name));
         self.rule_allows(Rule::ProjectOfRepository, Kind::Repository, repository, agent, project.as_deref())
     }
+}
+
+/// Returns true if the control plane's own application controller has made the last comparison of an Application. A cluster's
+/// controller compares only copies, whose destination is `in-cluster`.
+pub(crate) fn is_compared_at_control_plane(application: &Object) -> bool {
+    let status = Application::of(application).status();
+    let compared = status.sync().compared_to().map(ComparedTo::destination);
+    compared.is_some_and(|destination| !ClusterNames::in_cluster().is_meant_by(destination.json()))
 }
 
 /// Returns true if an object is a copy from an autonomous agent, by its source UID and checksum annotation.

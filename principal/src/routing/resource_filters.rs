@@ -165,8 +165,8 @@ mod tests {
     }
 
     #[test]
-    fn rule_for_any_of_several_secrets_is_sent() {
-        let cluster = cluster_at(SERVER).with(cluster_at("https://second"));
+    fn rule_for_any_url_of_the_cluster_is_sent() {
+        let cluster = cluster_at(SERVER).with_aliases(cluster_at("https://second"));
         let rules = json!([{"kinds": ["Pod"], "clusters": [SERVER]}, {"kinds": ["Job"], "clusters": ["https://second"]}]);
         for key in [EXCLUSIONS, INCLUSIONS] {
             assert_eq!(sent(key, &rules, &cluster), json!([{"kinds": ["Pod"]}, {"kinds": ["Job"]}]), "{key}");

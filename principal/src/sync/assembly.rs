@@ -93,7 +93,7 @@ impl Synchronization {
         let components: Vec<Arc<dyn Component>> = vec![
             Arc::new(ResourceWatch::new(inventory.clone(), mirrors.clone(), informers)),
             Arc::new(SettingsWatch::new(client.clone(), outbound.clone())),
-            Arc::new(ClusterWatch::new(client.clone(), inventory.clone())),
+            Arc::new(ClusterWatch::new(client.clone(), inventory.clone(), registry.clone())),
             Arc::new(DeletionController::new(
                 client.clone(),
                 outbound.clone(),

@@ -17,7 +17,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::component::{Component, Components, ResourceChange, Stage, WaitingFor};
-use crate::routing::clusters::{self, ClusterSecret, MACHINE};
+use crate::fleet::registry::AgentRegistry;
+use crate::routing::clusters::{ClusterSecret, MACHINE};
 use crate::routing::global_projects::{self, FirstRead, Setting};
 use crate::sync::autonomous::mirrors::Mirrors;
 use crate::sync::outbound::Outbound;
@@ -121,13 +122,26 @@ impl Component for SettingsWatch {
 pub(crate) struct ClusterWatch {
     secrets: Api<Secret>,
     inventory: Arc<Inventory>,
+    registry: Arc<AgentRegistry>,
     status: ReadStatus,
 }
 
 impl ClusterWatch {
-    pub(crate) fn new(client: kube::Client, inventory: Arc<Inventory>) -> Self {
+    pub(crate) fn new(client: kube::Client, inventory: Arc<Inventory>, registry: Arc<AgentRegistry>) -> Self {
         let secrets = Api::namespaced(client, &inventory.mapping().namespace);
-        Self { secrets, inventory, status: ReadStatus::default() }
+        Self { secrets, inventory, registry, status: ReadStatus::default() }
+    }
+
+    /// Reports a new or changed Secret that names an agent, but does not count for it.
+    fn report_if_ignored(&self, change: &reflector::Change<Arc<ClusterSecret>>) {
+        if change.old != change.new
+            && let Some(secret) = &change.new
+            && let Some(agent) = &secret.key.agent
+            && let Some(why) = self.inventory.mapping().clusters.why_ignored(secret)
+        {
+            tracing::warn!(%agent, why, "a cluster Secret is ignored");
+            self.inventory.agents().event_recorder.secret_ignored(agent, &why);
+        }
     }
 }
 
@@ -139,8 +153,11 @@ impl Component for ClusterWatch {
 
     /// Keeps the mapping's clusters up to date, and tells all components of each Secret and each changed cluster.
     async fn watch(&self, all: &Components) {
+        // Only the registry tells which Secret counts for an agent.
+        self.registry.ready(&|_| {}).await;
+        let clusters = &self.inventory.mapping().clusters;
         let read = |secret: Secret| {
-            let read = clusters::read(&secret)?;
+            let read = ClusterSecret::read(&secret)?;
             if let Some(agent) = &read.key.agent {
                 for component in all.iter() {
                     component.on_cluster_secret(agent, &read.key.secret, Some(&secret.metadata));
@@ -154,9 +171,15 @@ impl Component for ClusterWatch {
             .reporting_to(&self.status);
 
         loop {
-            let Ok(changes) = secrets.changed().await else { continue };
-            let changed_agents = self.inventory.mapping().clusters.apply(&changes);
+            let changes = tokio::select! {
+                biased;
+                () = clusters.chosen_anew() => Ok(Vec::new()),
+                changes = secrets.changed() => changes,
+            };
+            let Ok(changes) = changes else { continue };
+            let changed_agents = clusters.apply(&changes);
             for change in changes {
+                self.report_if_ignored(&change);
                 announce_if_removed(change, all);
             }
             for agent in &changed_agents {
@@ -169,12 +192,13 @@ impl Component for ClusterWatch {
     }
 
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
+        self.registry.ready(waiting_for).await;
         self.status.ready(waiting_for).await;
     }
 }
 
 /// Tells all components if an agent has lost this cluster Secret, because it was deleted or names another agent now.
-fn announce_if_removed(change: reflector::Change<ClusterSecret>, all: &Components) {
+fn announce_if_removed(change: reflector::Change<Arc<ClusterSecret>>, all: &Components) {
     let Some(old) = change.old else { return };
     let Some(agent) = &old.key.agent else { return };
     if change.new.is_none_or(|new| new.key != old.key) {

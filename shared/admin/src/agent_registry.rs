@@ -12,7 +12,7 @@ use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tiphys_kube::compare_and_swap;
 use tiphys_model::AgentName;
-use tiphys_model::argocd::label::RENEW_EXPIRED_FOR;
+use tiphys_model::argocd::label::{RENEW_EXPIRED_FOR, SECRET_TYPE};
 use tiphys_model::versions::Versions;
 
 pub use crate::earlier_releases::LEGACY_CLUSTERS;
@@ -20,7 +20,7 @@ pub use crate::earlier_releases::LEGACY_CLUSTERS;
 /// The label of the registry's ConfigMaps.
 pub const LABEL: &str = "tiphys.io/agent-registry";
 /// Number of ConfigMaps over which the agents' entries are spread. Together they just hold 50,000 entries with the longest
-/// names, even if all agents were replaced and refused. In that case, no room is left for their versions.
+/// names, even if all agents were replaced and refused. In that case, no room is left for their versions and Secrets.
 const SHARDS: u8 = 16;
 /// The size of a ConfigMap's keys and values up to which it keeps all versions and outages. Kubernetes refuses more than 1 MiB.
 const MAX_SHARD_BYTES: usize = 1000 << 10;
@@ -28,6 +28,8 @@ const MAX_SHARD_BYTES: usize = 1000 << 10;
 const MAX_OUTAGES: usize = 5;
 /// The number of clusters that an entry remembers from before the one that was replaced last.
 const MAX_REPLACED_EARLIER: usize = 20;
+/// The length of [`SecretIdentity::cluster`] before it is written in hex.
+const HASH_BYTES: usize = 12;
 /// While a refused agent keeps trying, a principal renews the refusal in the registry this often.
 pub const REFUSAL_INTERVAL: SignedDuration = SignedDuration::from_mins(5);
 
@@ -44,6 +46,10 @@ pub struct Entry {
     /// True if the agent has had a cluster Secret, and so may not connect without one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub registered: bool,
+    /// The cluster Secret that counts for the agent, or did when it had one. It is `None` until the agent has connected. Like the
+    /// versions, it can be dropped, and is stored again at the next connection.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub secret: Option<SecretIdentity>,
     /// Identifies the agent's cluster by the UID of its namespace `kube-system`. Other clusters are refused under this name,
     /// unless a user allows a replacement. While it is `None`, any cluster is admitted.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -128,6 +134,16 @@ impl Entry {
             && !self.approved.iter().any(|cluster| self.is_predecessor(cluster))
     }
 
+    /// Forgets the past of an agent that has lost its cluster Secret and has left. The name stays with its cluster, because the
+    /// Secret may be restored.
+    pub fn forget_sessions(&mut self) {
+        self.accepted = false;
+        self.versions = Versions::default();
+        self.disconnected = None;
+        self.outages.clear();
+        self.refused.take_if(|refusal| refusal.reason != RefusalReason::SecretGone);
+    }
+
     /// Frees the name for another cluster. The entry keeps only what is needed to refuse the former ones.
     pub fn free_name(&mut self) {
         let Self { replaced, replaced_earlier, succession, refused, .. } = std::mem::take(self);
@@ -152,6 +168,32 @@ impl Entry {
             self.accepted = true;
             self.cluster = Some(cluster.clone());
         }
+    }
+}
+
+/// What the registry remembers of a cluster Secret, to find it or its successor among several that name the agent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecretIdentity {
+    /// The name of the Secret.
+    pub name: String,
+    /// The AppProject that the cluster is scoped to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
+    /// A hash of the cluster's name and URL. The URL itself may contain credentials.
+    pub cluster: String,
+}
+
+impl SecretIdentity {
+    /// `cluster` and `server` are the entries `name` and `server` of the Secret `name`.
+    pub fn new(name: &str, project: Option<&str>, cluster: &str, server: &str) -> Self {
+        let digest = Sha256::digest(json!([cluster, server]).to_string());
+        let hash = digest.iter().take(HASH_BYTES).map(|byte| format!("{byte:02x}")).collect();
+        Self { name: name.to_owned(), project: project.map(str::to_owned), cluster: hash }
+    }
+
+    /// Returns true if `other` is this Secret after an edit, or a copy of it under another name.
+    pub fn is_same_as(&self, other: &Self) -> bool {
+        self.name == other.name || (self.project == other.project && self.cluster == other.cluster)
     }
 }
 
@@ -243,7 +285,7 @@ impl RefusalReason {
             }
             Self::Removed => format!("it was deleted or blocked: uninstall it, or if that was a mistake, run `tiphys blocklist tls remove --agent {agent}`"),
             Self::SecretGone => format!(
-                "its cluster Secret is gone: restore that, or run `tiphys agent create {agent}` with its labels; to remove the agent, run `tiphys agent delete {agent}`"
+                "its cluster Secret is gone, or has lost the label {SECRET_TYPE}=cluster: restore that, or run `tiphys agent create {agent}` with its labels; to remove the agent, run `tiphys agent delete {agent}`"
             ),
             Self::NotRegistered => {
                 format!("it has no cluster Secret, which --require-registration demands: run `tiphys agent create {agent}`")
@@ -255,7 +297,9 @@ impl RefusalReason {
                 "its certificate has expired: have its issuer renew it, which Tiphys does if the cluster Secret has the label {RENEW_EXPIRED_FOR}=8760h"
             ),
             Self::CertificateRevoked => {
-                format!("only a revoked certificate, or one of a revoked CA, connects: unless that is a former cluster, run `tiphys agent add {agent}`")
+                format!(
+                    "only a revoked certificate, or one of a revoked CA, connects: if the agent was deleted or blocked by mistake, run `tiphys blocklist tls remove --agent {agent}`; otherwise, unless that is a former cluster, run `tiphys agent add {agent}`"
+                )
             }
             Self::PasswordWithdrawn => "the password file no longer has this user: add it again, or delete the agent".to_owned(),
             Self::Unknown => "see the agent's log".to_owned(),
@@ -306,6 +350,8 @@ pub fn change<'a>(
     // These fields only inform, so they must not keep the API server from storing which cluster owns a name.
     shorten_until_fitting(data, |entry| Entry { outages: Vec::new(), ..entry });
     shorten_until_fitting(data, |entry| Entry { versions: Versions::default(), disconnected: None, ..entry });
+    // Without this field, the Secret that counts is chosen as for an agent that has never connected.
+    shorten_until_fitting(data, |entry| Entry { secret: None, ..entry });
     // The last resort is to forget clusters that have left, which matters less than to record those that run.
     shorten_until_fitting(data, |entry| Entry { replaced_earlier: Vec::new(), succession: None, ..entry });
     shorten_until_fitting(data, |entry| if entry.accepted { entry } else { Entry::default() });
@@ -467,6 +513,22 @@ mod tests {
         assert_eq!([10, 20, 25, 40].map(|it| entry.is_superseded(at(it))), [true, false, true, false]);
         entry.approved.extend(entry.replaced.clone());
         assert!(!entry.is_superseded(at(10)));
+    }
+
+    #[test]
+    fn entry_without_sessions_admits_only_its_cluster() {
+        let mut entry = replaced_entry();
+        entry.forget_sessions();
+        assert!(!entry.accepted);
+        assert!(!entry.admits("a copy", Timestamp::UNIX_EPOCH));
+    }
+
+    #[test]
+    fn stored_secret_identity_stays_the_same() {
+        let identity = SecretIdentity::new("cluster-edge", Some("shop"), "edge", "https://edge");
+        let stored =
+            json!({"name": "cluster-edge", "project": "shop", "cluster": "e3737aa4bdf3f3a45e002e9a"});
+        assert_eq!(json!(identity), stored);
     }
 
     #[test]

@@ -110,7 +110,7 @@ pub enum Reason {
     OldAgent,
     /// The original belongs to an autonomous cluster, but the agent was started in managed mode.
     OtherMode,
-    /// The deletion is older than the principal's record of deletions.
+    /// The deletion is older than the principal's record of deletions, or may have begun while its cluster had no Secret.
     Unrecorded,
     /// The CRD of the kind was deleted, with all resources.
     DefinitionDeleted,
@@ -208,8 +208,8 @@ impl Reason {
                 "the agent's cluster owns the resource, but the agent was started in managed mode"
             }
             Self::Unrecorded => {
-                "the original was being deleted before the principal began its present record, in ConfigMap \
-                 tiphys-known-originals"
+                "the deletion may have begun while the cluster Secret was missing, or before the principal began its present \
+                 record, in ConfigMap tiphys-known-originals"
             }
             Self::DefinitionDeleted => {
                 "the CRD of its kind was deleted at the control plane, and all resources with it"

@@ -4,6 +4,7 @@ use tiphys_admin::agent_registry::{self, Entry, RefusalReason};
 use tiphys_model::AgentName;
 
 use crate::failure::{Failure, OrFail as _, Remedy as _};
+use crate::operator::cluster_secrets::{chosen_secret, find_cluster_secrets};
 use crate::operator::{Consent, DryRun, Site, blocklist, refusal};
 use crate::output;
 
@@ -20,7 +21,8 @@ pub(super) async fn run(
     let lacks_secret =
         entry.refused.as_ref().is_some_and(|refusal| refusal.reason == RefusalReason::SecretGone);
     let is_removed = blocklist::is_removed(site, name).await;
-    if lacks_secret || matches!(is_removed, Ok(true)) {
+    let has_other_secret = entry.secret.is_some() && has_only_ignored_secrets(site, name).await;
+    if lacks_secret || has_other_secret || matches!(is_removed, Ok(true)) {
         return admit_again(site, name, consent, dry_run).await;
     }
     let found = refusal::Approvable::of(&entry);
@@ -32,6 +34,13 @@ pub(super) async fn run(
         "if the agent of the former cluster still runs, stop it; `tiphys status` then shows the new one as refused",
     )?;
     refusal::approve(site, name, found, consent, dry_run.dry_run).await
+}
+
+/// Returns true if cluster Secrets name the agent, but none counts. The agent may be offline, and so have no refusal.
+async fn has_only_ignored_secrets(site: &Site, name: &AgentName) -> bool {
+    // The approval of a cluster needs no permission for Secrets.
+    let Ok(secrets) = find_cluster_secrets(site, name).await else { return false };
+    !secrets.is_empty() && chosen_secret(site, name, &secrets).await.is_none()
 }
 
 /// Lets a name connect like one that was never removed, and has never had a cluster Secret.
@@ -46,12 +55,13 @@ async fn admit_again(
     }
     consent
         .obtain(&format!(
-            "this lets any cluster with valid credentials for the removed agent {name} in again"
+            "this lets any cluster with valid credentials for agent {name} in again, with any cluster Secret that names it"
         ))
         .await?;
     blocklist::admit_name(site, name, dry_run).await?;
     let forget_secret = |entry: &mut Entry| {
         entry.registered = false;
+        entry.secret = None;
         entry.refused = None;
     };
     agent_registry::update(&site.api(), name, forget_secret)

@@ -42,9 +42,18 @@ pub(super) fn check(findings: &mut Findings<'_>, control: &ControlPlane, ca: Opt
             check_secret(findings, name, secret, agent, Certificates { ca, proxy });
         }
     }
+    let clusters = control.clusters();
     for (agent, secrets) in secrets_by_agent.into_iter().filter(|(_, secrets)| secrets.len() > 1) {
         let what = format!("agent {agent} has several cluster Secrets: {}", secrets.join(", "));
-        findings.error(Check::ClusterDuplicate, what, "leave one and delete the others");
+        let chosen = AgentName::new(agent).ok().and_then(|agent| clusters.secret_name(&agent));
+        let remedy = match chosen {
+            Some(chosen) => format!(
+                "only {chosen} counts: let Applications and AppProjects use that one, and delete the others, or remove the \
+                 agent's name from those that are for other clusters"
+            ),
+            None => "leave one and delete the others".to_owned(),
+        };
+        findings.error(Check::ClusterDuplicate, what, remedy);
     }
     // The Secrets of machines have these labels, too.
     for (name, secret) in control.facts.secrets.iter().flatten() {

@@ -416,6 +416,10 @@ struct DestinationProblems {
 /// Routes each original Application as the principal would, and collects those with a problem.
 fn destination_problems(control: &ControlPlane, mapping: &Mapping) -> DestinationProblems {
     let agents = control.agents();
+    let is_deployed_directly = |application: &Object| {
+        let is_in_namespace_of_agent = agents.iter().any(|agent| agent.as_str() == application.namespace());
+        mapping.is_for_direct_cluster(application) && !is_in_namespace_of_agent
+    };
     let mut problems = DestinationProblems::default();
     let applications = control.facts.applications.iter().flatten();
     for application in applications.filter(|application| application.source_uid().is_none()) {
@@ -426,6 +430,7 @@ fn destination_problems(control: &ControlPlane, mapping: &Mapping) -> Destinatio
                 problems.unrouted.entry(why).or_default().add(application);
                 continue;
             }
+            Destination::Nowhere(_) if is_deployed_directly(application) => continue,
             Destination::Nowhere(why) => {
                 problems.unrouted.entry(why).or_default().add(application);
                 continue;

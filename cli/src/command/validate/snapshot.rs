@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Secret};
 use kube::ResourceExt as _;
+use tiphys_admin::agent_registry;
 use tiphys_agent::options::Settings;
 use tiphys_core::process::options::{Problem, Setting};
 use tiphys_kube::client::Access;
@@ -269,8 +270,18 @@ impl ControlPlane {
             ignores_destinations: self.options.ignores_destinations,
             used_urls: None,
             rendered: self.options.rendered.clone().unwrap_or_default(),
-            clusters: Clusters::from_secrets(self.facts.secrets.iter().flatten().map(|(_, secret)| secret)),
+            clusters: self.clusters(),
         }
+    }
+
+    /// Returns Argo CD's clusters, with the Secret for each agent that the principal chooses.
+    pub(super) fn clusters(&self) -> Clusters {
+        let clusters = Clusters::from_secrets(self.facts.secrets.iter().flatten().map(|(_, secret)| secret));
+        let shards = agent_registry::shards().filter_map(|name| self.facts.config_maps.as_ref()?.get(&name));
+        for (agent, entry) in shards.flat_map(agent_registry::entries) {
+            clusters.remember(&agent, entry.secret.as_ref());
+        }
+        clusters
     }
 
     /// Returns true if the CA's Secret has a key, so that the principal can sign certificates for agents that join. It is also

@@ -183,9 +183,19 @@ pub(super) fn snapshot(parts: &Parts, controller: &PauseController, page: &Page,
         has_catalog: parts.components.get::<Catalog>().is_some(),
         has_site: principal.has_site,
         runs,
-        problems: principal.agents.recent_errors.recent(),
+        problems: problems(principal),
         history: page.history.samples(),
     }
+}
+
+/// Returns the recent errors. An ignored cluster Secret is among the newest for as long as it exists.
+fn problems(principal: &Principal) -> Vec<RecentError> {
+    let mut problems = Vec::new();
+    for (agent, why) in principal.applications.mapping.clusters.ignored() {
+        problems.push(RecentError { needs_action: true, ..RecentError::new(Some(&agent), &why) });
+    }
+    problems.extend(principal.agents.recent_errors.recent());
+    problems
 }
 
 /// Returns each pause that is in force for any agent once, including those that other principals report for their agents.

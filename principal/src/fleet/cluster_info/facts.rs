@@ -164,6 +164,10 @@ impl Component for ClusterSecrets {
         self.check(agent);
     }
 
+    fn on_cluster(&self, agent: &AgentName) {
+        self.check(agent);
+    }
+
     fn on_connect(&self, session: &SessionHandle, _: &ClusterClaims) {
         self.check(&session.agent.name);
     }
@@ -209,17 +213,16 @@ impl ClusterSecrets {
         Reported { facts: agent.facts(), profile: Some(agent.profile()) }
     }
 
-    /// Queues an update of each of the agent's cluster Secrets whose metadata differs from the agent's report.
+    /// Queues an update of the agent's cluster Secret if its metadata differs from the agent's report.
     fn check(&self, agent: &AgentName) {
+        let Some(name) = self.registry.clusters().secret_name(agent) else { return };
+        let key = (agent.clone(), name);
         let reported = self.reported_by(agent);
-        let known = self.known.lock();
-        let first_key = (agent.clone(), String::new());
-        let of_agent = known.range(first_key..).take_while(|((owner, _), _)| owner == agent);
-        for (key, present) in of_agent {
-            // The metadata does not tell the route. `update` reads it, and leaves the annotation of a direct cluster alone.
-            if present.desired(agent, Route::ResourceProxy, reported.clone()) != *present {
-                self.queue.enqueue(key.clone(), ());
-            }
+        // The metadata does not tell the route. `update` reads it, and leaves the annotation of a direct cluster alone.
+        if let Some(present) = self.known.lock().get(&key)
+            && present.desired(agent, Route::ResourceProxy, reported) != *present
+        {
+            self.queue.enqueue(key, ());
         }
     }
 

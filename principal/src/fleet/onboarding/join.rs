@@ -109,7 +109,9 @@ impl Enrolment {
     /// warning for the user, which is empty if all is well.
     async fn register(&self, token: &ValidToken, ca: &Ca, authorities: &str) -> String {
         let agent = &token.agent;
-        if let Some(secret) = self.registry.clusters().unusual_secret_name(agent) {
+        // For the usual name, the API server decides, because the watch may lag.
+        let known = self.registry.clusters().secret_name(agent);
+        if let Some(secret) = known.filter(|secret| *secret != cluster_secret::name(agent)) {
             return self.keep_secret(token, &secret);
         }
         match self.create_cluster_secret(token, ca, authorities).await {

@@ -68,7 +68,7 @@ impl Registration {
     /// `compare_and_swap::update`, because computing the change needs requests of its own, which can fail.
     pub(crate) async fn register(&self, agent: &AgentName) -> Result<(), Error> {
         let secrets = self.secrets();
-        let name = self.clusters.unusual_secret_name(agent).unwrap_or_else(|| cluster_secret::name(agent));
+        let name = self.clusters.secret_name(agent).unwrap_or_else(|| cluster_secret::name(agent));
         for _ in 0..ATTEMPTS {
             let existing = secrets.get_opt(&name).await?;
             let written = match &existing {

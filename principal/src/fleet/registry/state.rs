@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
 use jiff::Timestamp;
-use tiphys_admin::agent_registry::{Entries, Entry, Outage, Refusal, RefusalReason, Succession};
+use tiphys_admin::agent_registry::{
+    Entries, Entry, Outage, Refusal, RefusalReason, SecretIdentity, Succession,
+};
 use tiphys_model::AgentName;
 use tiphys_model::versions::Versions;
 
@@ -31,6 +33,8 @@ pub(super) enum Edit {
     Succeed(Succession),
     /// The agent has a cluster Secret, or has just lost it.
     Register,
+    /// This Secret counts for the agent.
+    Secret(SecretIdentity),
     /// A cluster has joined under a name whose cluster Secret was deleted.
     Rejoin,
     Refuse(Refusal),
@@ -38,8 +42,10 @@ pub(super) enum Edit {
     Restore(Box<Entry>),
     /// Changes nothing, but has the entry written with the cluster that the legacy ConfigMap names for it.
     Import,
-    /// Forgets the cluster, so that another cluster may use the agent's name.
-    Forget,
+    /// The agent has lost its cluster Secret, and has left. Its cluster keeps the name.
+    ForgetSessions,
+    /// Users have deleted the agent, so another cluster may use its name.
+    FreeName,
 }
 
 impl Edit {
@@ -57,8 +63,9 @@ impl Edit {
             }
             Self::Reconnect(outage) if entry.accepted => entry.end_outage(*outage),
             Self::Versions(versions) if entry.accepted => entry.versions.clone_from(versions),
+            Self::Secret(secret) if entry.accepted => entry.secret = Some(secret.clone()),
             // These alone must not make an entry: it would never be forgotten, and would keep a lost one from being restored.
-            Self::Disconnect(_) | Self::Reconnect(_) | Self::Versions(_) => {}
+            Self::Disconnect(_) | Self::Reconnect(_) | Self::Versions(_) | Self::Secret(_) => {}
             Self::Replace(cluster) => entry.replace_by(cluster),
             Self::Succeed(succession) => entry.succession = Some(*succession),
             Self::Register => {
@@ -75,7 +82,8 @@ impl Edit {
             Self::Refuse(refusal) => entry.refused = Some(refusal.clone()),
             Self::Restore(lost) if *entry == Entry::default() => entry.clone_from(lost),
             Self::Restore(_) | Self::Import => {}
-            Self::Forget => entry.free_name(),
+            Self::ForgetSessions => entry.forget_sessions(),
+            Self::FreeName => entry.free_name(),
         }
     }
 }
@@ -98,6 +106,8 @@ pub(super) struct RegistryState {
     /// The cluster of each agent, from the ConfigMap of earlier releases. It takes precedence over the stored entries.
     pub(super) legacy: BTreeMap<String, String>,
     pub(super) unwritten: Edits,
+    /// The agents whose entries have changed since the caller has last taken this set.
+    pub(super) changed: BTreeSet<AgentName>,
 }
 
 impl RegistryState {
@@ -121,6 +131,7 @@ impl RegistryState {
     }
 
     fn set(&mut self, agent: &AgentName, entry: Entry) {
+        self.changed.insert(agent.clone());
         if entry == Entry::default() {
             self.entries.remove(agent);
         } else {

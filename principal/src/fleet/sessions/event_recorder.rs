@@ -75,6 +75,11 @@ impl AgentEventRecorder {
         self.record_about_agent(agent, Event::warning("ClusterDisplaced", "Connect", note));
     }
 
+    /// Records that a further cluster Secret names the agent. `note` has its name and the remedy.
+    pub(crate) fn secret_ignored(&self, agent: &AgentName, note: &str) {
+        self.record_about_agent(agent, Event::warning("ClusterSecretIgnored", "Register", note));
+    }
+
     /// Records that the principal has refused a message which the agent sent on its event stream.
     pub(crate) fn event_refused(&self, agent: &AgentName, why: &str) {
         let note =
@@ -106,6 +111,16 @@ impl AgentEventRecorder {
         let note = format!(
             "this is not sent to agent {agent}, which is autonomous: create it on the agent's cluster, or start the agent with \
              --agent-mode managed"
+        );
+        let about = Regarding::object(Kind::Application, application);
+        self.0.record(about, Event::warning("NotSent", "Synchronize", &note));
+    }
+
+    /// Records that an Application in an agent's namespace is not sent, because its destination is a cluster without an agent.
+    pub(crate) fn not_sent_for_direct_cluster(&self, agent: &AgentName, application: &Object) {
+        let note = format!(
+            "this is not sent to agent {agent}, whose namespace it is in, because its destination is a cluster without an agent: \
+             only an application controller at the control plane can deploy it"
         );
         let about = Regarding::object(Kind::Application, application);
         self.0.record(about, Event::warning("NotSent", "Synchronize", &note));

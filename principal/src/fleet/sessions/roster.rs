@@ -122,7 +122,7 @@ impl Agent {
         is_connected || !(session.is_removed || session.ended.is_some_and(is_long_ago))
     }
 
-    /// Records that the agent's last cluster Secret was deleted. Its outbox stays, because the Secret may be created
+    /// Records that the agent's cluster Secret was deleted. Its outbox stays, because the Secret may be created
     /// again.
     pub(crate) fn mark_removed(&self) {
         self.session.lock().is_removed = true;

@@ -42,7 +42,7 @@ fn unlabelled_cluster_secret_belongs_to_its_agent() {
 }
 
 #[test]
-fn project_may_use_a_cluster_by_any_of_its_secrets() {
+fn project_may_not_use_a_cluster_by_a_second_secret() {
     let secret = |name: &str, project: &str| {
         let data = [("name", name), ("server", &format!("https://{name}")), ("project", project)]
             .map(|(key, text)| (key.to_owned(), ByteString(text.into())));
@@ -58,34 +58,19 @@ fn project_may_use_a_cluster_by_any_of_its_secrets() {
     };
     let mapping = Mapping {
         by_destination: true,
-        clusters: Clusters::from_secrets(&[secret("a-copy", ""), secret("first", "shop")]),
+        clusters: Clusters::from_secrets(&[secret("a-copy", "team"), secret("cluster-edge", "shop")]),
         ..Mapping::for_tests()
     };
     let edge = AgentName::new("edge").unwrap();
-    // The destinations on the cluster, if it gets the project.
-    let sent = |name: &str, destinations: Value| {
-        let spec = json!({"destinations": destinations, "permitOnlyProjectScopedClusters": name == "shop"});
-        let project = json!({"metadata": {"name": name, "namespace": "argocd"}, "spec": spec});
-        let project: Object = serde_json::from_value(project).unwrap();
-        let mut there = project.field("spec")?.as_object()?.clone();
-        translate(&mut there, &mapping.names_in(&project, &edge), &ClusterNames::in_cluster());
-        mapping.project_matches(&project, &edge).then(|| there["destinations"].clone())
+    let is_sent = |name: &str, destinations: Value| {
+        let project = json!({"metadata": {"name": name, "namespace": "argocd"}, "spec": {"destinations": destinations}});
+        mapping.project_matches(&serde_json::from_value(project).unwrap(), &edge)
     };
-    let everywhere =
-        json!({"name": "in-cluster", "server": "https://kubernetes.default.svc", "namespace": "*"});
-    for named in [
-        json!({"name": "first", "namespace": "*"}),
-        json!({"name": "a-copy", "namespace": "*"}),
-        json!({"server": "https://first", "namespace": "*"}),
-        json!({"server": "https://a-copy", "namespace": "*"}),
-        json!({"name": "!a-copy", "namespace": "*"}),
-    ] {
-        for project in ["shop", "other"] {
-            assert_eq!(sent(project, json!([named])), Some(json!([everywhere])), "{named}");
-        }
-    }
-    let denied = json!([{"name": "*", "namespace": "*"}, {"name": "!first", "namespace": "*"}, {"name": "!a-copy", "namespace": "*"}]);
-    assert_eq!(sent("other", denied), None);
+    assert!(is_sent("shop", json!([])));
+    assert!(is_sent("other", json!([{"name": "cluster-edge"}])));
+    assert!(!is_sent("team", json!([])));
+    assert!(!is_sent("other", json!([{"name": "a-copy"}, {"server": "https://a-copy"}])));
+    assert!(!is_sent("other", json!([{"name": "*"}, {"name": "!cluster-edge"}])));
 }
 
 #[test]
@@ -100,7 +85,7 @@ fn rules_for_in_cluster_apply_to_agents() {
         let project = json!({"metadata": {"name": "shop", "namespace": "argocd"}, "spec": spec});
         let project: Object = serde_json::from_value(project).unwrap();
         let mut there = project.field("spec").unwrap().as_object().unwrap().clone();
-        let names = ClusterNames { is_called_in_cluster, ..mapping.names_in(&project, &edge) };
+        let names = ClusterNames { is_called_in_cluster, ..mapping.clusters.names(&edge) };
         translate(&mut there, &names, &ClusterNames::in_cluster());
         Value::Object(there)
     };
@@ -153,7 +138,7 @@ fn cluster_secret_of_two_agents_leads_nowhere() {
         let spec = json!({"destination": {"name": "site-2"}});
         mapping.destination(&serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap())
     };
-    let why = "cluster Secret copied: the server names agent edge-2, the label edge-1";
+    let why = "cluster Secret copied is ignored, because the server names agent edge-2, the label edge-1: correct one of them";
     let nowhere = Destination::Nowhere(why.to_owned());
     assert_eq!([destination(true, false), destination(false, false)], [nowhere.clone(), nowhere]);
     assert_eq!(destination(false, true), Destination::Agent(AgentName::new("edge-1").unwrap()));

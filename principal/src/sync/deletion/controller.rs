@@ -97,7 +97,7 @@ impl Component for DeletionController {
     fn on_cluster(&self, agent: &AgentName) {
         let clusters = &self.inventory.mapping().clusters;
         if clusters.has(agent) {
-            self.ledger.cluster_changed(agent, clusters.names_by_secret(agent));
+            self.ledger.cluster_changed(agent, &clusters.names(agent));
         }
     }
 
@@ -124,11 +124,8 @@ impl DeletionController {
     /// For an AppProject, it only remembers the project's own limit.
     fn on_deletion(&self, kind: Kind, original: &Object) {
         let agent = match kind {
-            // A namespace that is served may also be one for the control plane's own Argo CD.
-            Kind::Application => self.inventory.mapping().owner_of_original(original).filter(|agent| {
-                self.destinations.registry.is_known(agent)
-                    || !self.inventory.mapping().is_for_direct_cluster(original)
-            }),
+            Kind::Application if self.destinations.is_left_to_argocd(original) => None,
+            Kind::Application => self.inventory.mapping().owner_of_original(original),
             // One agent is enough, because the decision is about the original.
             Kind::Repository => {
                 let mut listed = self.destinations.registry.listed().into_iter();

@@ -162,15 +162,15 @@ impl DeletionLedger {
         });
     }
 
-    /// Remembers the names in an agent's changed cluster Secrets, and asks again about the copies that it holds, which may
+    /// Remembers the names in an agent's changed cluster Secret, and asks again about the copies that it holds, which may
     /// belong to it now.
-    pub(crate) fn cluster_changed(&self, agent: &AgentName, secrets: Vec<ClusterNames>) {
-        self.change(|state| state.cluster_names.add(agent, secrets));
+    pub(crate) fn cluster_changed(&self, agent: &AgentName, names: &ClusterNames) {
+        self.change(|state| state.cluster_names.add(agent, names));
         self.ask_about_excluded(agent);
     }
 
     /// Returns the names in each Secret that the agent's cluster has had, unless another cluster has them now. The result
-    /// includes its present Secrets.
+    /// includes its present Secret.
     pub(crate) fn known_names(&self, agent: &AgentName, present: &Mapping) -> Vec<ClusterNames> {
         let mappings = self.state.lock().cluster_names.mappings(agent, present);
         mappings.iter().map(|mapping| mapping.clusters.names(agent)).collect()
@@ -247,6 +247,17 @@ impl DeletionLedger {
     /// Returns true if this process has seen users change the Application's destination away from this agent.
     pub(crate) fn has_moved(&self, agent: &AgentName, key: &ResourceKey) -> bool {
         self.state.lock().moved.contains(&(agent.clone(), key.clone()))
+    }
+
+    /// Returns the agents for which [`Self::has_moved`] is true.
+    pub(crate) fn agents_left_by(&self, key: &ResourceKey) -> Vec<AgentName> {
+        let state = self.state.lock();
+        state.moved.iter().filter(|(_, moved)| moved == key).map(|(agent, _)| agent.clone()).collect()
+    }
+
+    /// Returns true if a principal has requested the deletion of this original's copy, whatever was decided about that.
+    pub(crate) fn is_requested(&self, uid: &SourceUid) -> bool {
+        self.state.lock().rules.is_requested(uid)
     }
 
     /// Requests the deletion of the control plane's copy of an original that an autonomous agent has deleted. The deletion limit

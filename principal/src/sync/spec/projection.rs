@@ -67,7 +67,7 @@ fn reduce_app_project(
     mapping: &Mapping,
     is_called_in_cluster: bool,
 ) {
-    let names = ClusterNames { is_called_in_cluster, ..mapping.names_in(project, agent) };
+    let names = ClusterNames { is_called_in_cluster, ..mapping.clusters.names(agent) };
     let Some(Value::Object(spec)) = project.data.get_mut("spec") else { return };
     cluster_references::translate(spec, &names, &ClusterNames::in_cluster());
     if !mapping.by_destination {

@@ -5,11 +5,13 @@
 //! Application without touching its workload, and so does the principal (`refreshAppConditions` and
 //! `finalizeApplicationDeletion`, Argo CD 3.4 to 3.6).
 
+mod responsibility;
+mod secret_gaps;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tiphys_core::process::clock;
@@ -18,8 +20,8 @@ use tiphys_model::argocd::overlay::split;
 use tiphys_model::argocd::{Application, INVALID_SPEC};
 use tiphys_model::cluster_claims::ClusterClaims;
 use tiphys_model::object::ObjectExt as _;
-use tiphys_model::timing::FLEET_RECONNECT_TIME;
 use tiphys_model::text::without_credentials;
+use tiphys_model::timing::FLEET_RECONNECT_TIME;
 use tiphys_model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_rules::sync::ownership::Decision;
 use tiphys_rules::sync::resync::digest::{self, Scope};
@@ -27,16 +29,17 @@ use tiphys_rules::sync::resync::tree::Leaf;
 use tiphys_sync::session::features::Feature;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::secret_gaps::SecretGap;
 use crate::component::{Component, ResourceChange, Stage};
 use crate::fleet::registry::AgentRegistry;
 use crate::fleet::sessions::{Agent, SessionHandle};
 use crate::routing::cluster_references::ClusterNames;
 use crate::routing::clusters::Destination;
-use crate::routing::mapping::{cluster_text_of, is_copy_of_agents, named};
+use crate::routing::mapping::{cluster_text_of, is_compared_at_control_plane, is_copy_of_agents, named};
 use crate::routing::status_queue::Urgency;
 use crate::sync::deletion::ledger::DeletionLedger;
 use crate::sync::spec::inventory::Inventory;
-use crate::sync::status::substitute::{is_marked, without_agent};
+use crate::sync::status::substitute::{end_deletion, is_marked, without_agent};
 
 /// The component that notices changed destinations, and has the status of Applications without an agent reset.
 #[derive(Debug)]
@@ -56,14 +59,10 @@ pub(crate) struct Destinations {
 pub(crate) struct Unrouted {
     /// The state in which the Application was found to have no agent.
     seen: Arc<Object>,
-    /// Why its destination leads nowhere, or `None` if it has just moved to another agent.
+    /// The cluster that its destination named then.
+    cluster: Destination,
+    /// Why its destination leads nowhere, or `None` if it has just begun to lead to an agent.
     why: Option<String>,
-}
-
-impl Unrouted {
-    pub(crate) fn why(&self) -> Option<&str> {
-        self.why.as_deref()
-    }
 }
 
 #[tonic::async_trait]
@@ -97,15 +96,18 @@ impl Component for Destinations {
     }
 
     /// Updates the former names of the agent's cluster. Also resets the status of the Applications whose destinations lead
-    /// nowhere after this change of its cluster Secrets.
+    /// nowhere after this change of its cluster Secret.
     fn on_cluster(&self, agent: &AgentName) {
         self.update_former_names(agent);
-        if !self.inventory.mapping().by_destination && self.inventory.mapping().clusters.has(agent) {
+        if !self.is_ready.load(Ordering::Relaxed) {
             return;
         }
-        // The Secret of an autonomous agent, or of one that has not connected yet, was only added or changed.
-        if self.inventory.managed(agent).is_none() && self.inventory.mapping().clusters.has(agent) {
-            return;
+        if self.inventory.mapping().clusters.has(agent) {
+            self.unmark_deletions(agent);
+            // The Secret of an autonomous agent, or of one that has not connected yet, was only added or changed.
+            if !self.inventory.mapping().by_destination || self.inventory.managed(agent).is_none() {
+                return;
+            }
         }
         for application in self.inventory.application_store().all() {
             if self.inventory.mapping().owner_of_original(&application).is_none_or(|owner| owner == *agent) {
@@ -132,14 +134,23 @@ impl Destinations {
     /// Returns where an Application is deployed. With destination-based mapping, a name that belongs to no known agent
     /// leads nowhere: it may be a typing error.
     fn destination(&self, application: &Object) -> Destination {
+        match self.secret_gap(application) {
+            Some(SecretGap::Waits(agent)) => {
+                return Destination::Nowhere(format!(
+                    "the deletion waits, because agent {agent} has no cluster Secret: restore that, or end the deletion \
+                     without the workload by `tiphys agent delete {agent}`"
+                ));
+            }
+            Some(SecretGap::Ends(agent)) => {
+                return Destination::Nowhere(format!("agent {agent} has no cluster Secret"));
+            }
+            Some(SecretGap::InDoubt) | None => {}
+        }
         match self.inventory.mapping().destination(application) {
             Destination::Agent(agent)
                 if self.inventory.mapping().by_destination && !self.registry.is_known(&agent) =>
             {
                 Destination::no_such_name(agent.as_str())
-            }
-            Destination::Agent(agent) if self.registry.has_lost_secret(&agent) => {
-                self.inventory.mapping().route_to_registered(application, agent)
             }
             found => found,
         }
@@ -187,8 +198,12 @@ impl Destinations {
     }
 
     /// Resets an Application's status to unknown, with a condition that says why its destination does not lead to the agent
-    /// that keeps its copy. If it leads to another cluster, this is done only when the copy is first held.
+    /// that keeps its copy. If it leads to another cluster, this is done only when the copy is first held, and not if the control
+    /// plane's own controller has taken over.
     pub(crate) fn report_kept(&self, agent: &Agent, key: &ResourceKey, original: &Arc<Object>) {
+        if is_compared_at_control_plane(original) && self.is_left_to_argocd(original) {
+            return;
+        }
         let cluster = match self.destination(original) {
             Destination::Unread => return,
             Destination::Nowhere(why) => {
@@ -228,6 +243,12 @@ impl Destinations {
             Some(old) => named(old) != named(new),
             None => !self.inventory.application_store().is_listing(),
         };
+        if self.is_left_to_argocd(new) {
+            if is_new_destination {
+                self.warn_of_direct_cluster(new);
+            }
+            return;
+        }
         match self.destination(new) {
             Destination::Nowhere(why) => {
                 if is_new_destination || self.may_end_deletion(new) {
@@ -247,6 +268,26 @@ impl Destinations {
         }
     }
 
+    /// Records an Event if an Application for a direct cluster is in an agent's namespace, where no controller may look for it.
+    fn warn_of_direct_cluster(&self, application: &Object) {
+        if !self.inventory.mapping().by_destination
+            && let Ok(agent) = AgentName::new(application.namespace())
+            && self.is_or_was_agent(&agent)
+        {
+            self.inventory.agents().event_recorder.not_sent_for_direct_cluster(&agent, application);
+        }
+    }
+
+    /// Removes the condition from the deletions that have waited for the agent's cluster Secret. The agent may be offline, and
+    /// would not replace it.
+    fn unmark_deletions(&self, agent: &AgentName) {
+        for application in self.inventory.applications_running_on(agent) {
+            if application.is_deleting() && is_marked(&application) {
+                self.report_unrouted(&application, None);
+            }
+        }
+    }
+
     /// Returns true if an Application is being deleted, and a destination that leads nowhere can be believed.
     ///
     /// After a restart, an argocd-agent without a cluster Secret is unknown until it connects. So the Application must have no
@@ -256,7 +297,8 @@ impl Destinations {
             return false;
         }
         let owner = self.inventory.mapping().owner_of_original(application);
-        owner.is_none_or(|agent| self.registry.has_lost_secret(&agent))
+        owner.is_none()
+            || self.secret_gap(application).is_some()
             || is_marked(application)
             || self.why_unrouted(application).is_some()
     }
@@ -308,6 +350,7 @@ impl Destinations {
         if self.inventory.mapping().is_synchronised(Kind::Application, application)
             && !self.inventory.is_mirror(Kind::Application, application)
             && let Destination::Nowhere(why) = self.destination(application)
+            && !self.is_left_to_argocd(application)
         {
             self.report_unrouted(application, Some(why));
         }
@@ -318,11 +361,16 @@ impl Destinations {
     fn report_unrouted(&self, application: &Arc<Object>, why: Option<String>) {
         // The reason may quote a URL, and is shown in the log and in an Event.
         let why = why.map(|why| without_credentials(&why));
-        if without_agent(application, why.as_deref(), Timestamp::UNIX_EPOCH) != Decision::Nothing {
+        let reset = Unrouted { seen: Arc::clone(application), cluster: self.named_cluster(application), why };
+        if self.decide_reset(&reset, application) != Decision::Nothing {
             let key = application.key(Kind::Application);
-            self.resets.lock().insert(key.clone(), Unrouted { seen: Arc::clone(application), why });
+            self.resets.lock().insert(key.clone(), reset);
             self.inventory.status_queue().push(key, Urgency::Now);
         }
+    }
+
+    fn named_cluster(&self, application: &Object) -> Destination {
+        self.inventory.mapping().clusters.resolve(Application::of(application).spec().destination().json())
     }
 
     /// Returns why an Application's destination leads nowhere, once its status says so.
@@ -355,11 +403,27 @@ impl Destinations {
         self.resets.lock().get(key).cloned()
     }
 
-    /// Returns false if somebody has changed the destination since a reset was queued, or an agent has reported a status, or a
-    /// deletion has begun that an agent has to carry out. The reset would end that deletion without removing the workload.
-    pub(crate) fn is_still_due(&self, reset: &Unrouted, stored: &Object) -> bool {
+    /// Returns the write for a reset. It ends the deletion of an Application whose destination leads nowhere, once its status says so.
+    pub(crate) fn decide_reset(&self, reset: &Unrouted, stored: &Object) -> Decision {
+        if !self.is_still_due(reset, stored) {
+            return Decision::Nothing;
+        }
+        let waits_for_secret = matches!(self.secret_gap(stored), Some(SecretGap::Waits(_)));
+        if !waits_for_secret
+            && self.leads_nowhere(stored)
+            && let Some(ending) = end_deletion(stored)
+        {
+            return ending;
+        }
+        without_agent(stored, reset.why.as_deref(), clock::now())
+    }
+
+    /// Returns false if the destination or its cluster has changed since a reset was queued, or somebody has reported a status, or
+    /// a deletion has begun that an agent has to carry out.
+    fn is_still_due(&self, reset: &Unrouted, stored: &Object) -> bool {
         let seen = &reset.seen;
         named(stored) == named(seen)
+            && self.named_cluster(stored) == reset.cluster
             && split(stored).0 == split(seen).0
             && (stored.is_deleting() == seen.is_deleting() || self.leads_nowhere(stored))
     }
@@ -376,9 +440,9 @@ impl Destinations {
         if !is_written {
             return;
         }
-        let Some(why) = reset.why() else { return };
+        let Some(why) = &reset.why else { return };
         if reset.seen.is_deleting() {
-            tracing::info!(%key, "the deletion of an application without a workload has ended");
+            tracing::info!(%key, why, "an application that is being deleted has no valid destination; its workload is kept");
         } else {
             tracing::warn!(%key, why, "an application has no valid destination; its copy and its workload are kept");
             self.inventory.agents().event_recorder.leads_nowhere(&reset.seen, why);

@@ -39,21 +39,27 @@ impl FactSources {
     /// The replica with the agent's session owns the overlay, so that replicas of different releases do not undo each other's
     /// writes. While the agent has no session, all replicas write, and the first one wins.
     pub(crate) fn of_stored(&self, stored: &Object) -> Option<Facts> {
-        let unrouted = self.destinations.why_unrouted(stored);
-        let (Some(name), None) = (self.inventory.agent_running(stored), &unrouted) else {
-            let mut notices = vec![(Notice::PinnedByRollout, None)];
-            notices.extend(self.duplicates.notice(stored));
-            return Some(Facts {
-                link: unrouted.map_or(Link::NoAgent, Link::Unrouted),
-                notices,
-                ..Facts::default()
-            });
+        if self.destinations.is_left_to_argocd(stored) {
+            return Some(self.without_agent(stored, Link::NoAgent));
+        }
+        if let Some(why) = self.destinations.why_unrouted(stored) {
+            return Some(self.without_agent(stored, Link::Unrouted(why)));
+        }
+        let Some(name) = self.inventory.agent_running(stored) else {
+            return Some(self.without_agent(stored, Link::NoAgent));
         };
         let agent = self.inventory.agents().get(&name);
         if agent.as_ref().is_some_and(|agent| agent.remote_session().is_some()) {
             return None;
         }
         Some(self.of_application(&name, agent.as_deref(), stored))
+    }
+
+    /// With [`Link::NoAgent`], these facts only remove what an overlay has left from the time with an agent.
+    fn without_agent(&self, stored: &Object, link: Link) -> Facts {
+        let mut notices = vec![(Notice::PinnedByRollout, None)];
+        notices.extend(self.duplicates.notice(stored));
+        Facts { link, notices, ..Facts::default() }
     }
 
     /// Returns the facts for an agent's report, which is its `copy` of the stored Application.

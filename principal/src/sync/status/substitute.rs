@@ -33,15 +33,9 @@ fn invalid_spec(application: &Object) -> Option<Condition<'_>> {
 
 /// Returns the write that shows an Application's health and sync status as unknown. History and last operation stay.
 ///
-/// `why` is the reason if the destination is invalid, and becomes the only condition. If such an Application is being
-/// deleted and has no status from an agent, the write removes Argo CD's finalizers instead.
+/// `why` is the reason if the destination is invalid, and becomes the only condition.
 pub(crate) fn without_agent(existing: &Object, why: Option<&str>, now: Timestamp) -> Decision {
     let mut next = existing.clone();
-    if existing.is_deleting() && !has_status(existing) && why.is_some() {
-        finalizers::retain(&mut next, |finalizer| !finalizers::is_argocd_finalizer(finalizer));
-        return replace_if_changed(existing, next);
-    }
-
     // An unchanged condition keeps its time.
     let condition = why.map(|why| match invalid_spec(existing) {
         Some(known) if known.message() == why => known.json().clone(),
@@ -53,6 +47,17 @@ pub(crate) fn without_agent(existing: &Object, why: Option<&str>, now: Timestamp
         status[field::HEALTH] = json!({"status": HealthStatus::Unknown});
     });
     replace_if_changed(existing, next)
+}
+
+/// Returns the write that ends an Application's deletion by removing Argo CD's finalizers. Returns `None` if it is not being
+/// deleted, or still has a status from an agent.
+pub(crate) fn end_deletion(existing: &Object) -> Option<Decision> {
+    if !existing.is_deleting() || has_status(existing) {
+        return None;
+    }
+    let mut next = existing.clone();
+    finalizers::retain(&mut next, |finalizer| !finalizers::is_argocd_finalizer(finalizer));
+    Some(replace_if_changed(existing, next))
 }
 
 /// Returns the write that shows an Application as degraded, with a condition that has the agent's error `message`.
@@ -118,7 +123,8 @@ mod tests {
     fn deletion_without_destination_ends() {
         let shown = replaced(without_agent(&application(true), Some("no cluster"), Timestamp::UNIX_EPOCH));
         assert_eq!(shown.metadata.finalizers.as_ref().map(Vec::len), Some(2));
-        let ended = replaced(without_agent(&shown, Some("no cluster"), Timestamp::UNIX_EPOCH));
+        assert_eq!(end_deletion(&application(true)), None);
+        let ended = replaced(end_deletion(&shown).unwrap());
         assert_eq!(ended.metadata.finalizers, Some(vec!["x/y".to_owned()]));
     }
 

@@ -31,7 +31,6 @@ use self::syncs::{RETURN_TIME, Syncs};
 use super::apply::replace_if_changed;
 use super::facts::FactSources;
 use super::overlay::{self, Facts, Report, StatusPlan, SyncRequest};
-use super::substitute;
 use super::unwritten::UnwrittenStatuses;
 use crate::component::{Component, ResourceChange};
 use crate::metrics::{LastSync, SyncCounts};
@@ -160,11 +159,9 @@ impl StatusWriter {
         self.syncs.lock().forget_finished(key, stored.as_deref());
         let reset = self.sources.destinations.pending_reset(key);
         let decide = |existing: Option<&Object>| match (existing, &reset) {
-            (Some(stored), Some(reset)) if self.sources.destinations.is_still_due(reset, stored) => {
-                (substitute::without_agent(stored, reset.why(), clock::now()), None)
-            }
+            (Some(stored), Some(reset)) => (self.sources.destinations.decide_reset(reset, stored), None),
             (Some(stored), None) => self.decide_visit(key, stored),
-            (Some(_), Some(_)) | (None, _) => (Decision::Nothing, None),
+            (None, _) => (Decision::Nothing, None),
         };
         let decide = |existing: Option<&Object>| {
             let (decision, plan) = decide(existing);

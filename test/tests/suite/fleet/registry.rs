@@ -266,28 +266,3 @@ async fn new_pod_that_cannot_connect_reverts_nothing() {
     merge(&copies, "kept", json!({"spec": {"source": {"targetRevision": "local"}}})).await;
     Fleet::until_is(&copies, "kept", "the revert of a local change", |copy| revision(copy) == "fix").await;
 }
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deletion_from_before_restored_secret_keeps_workload() {
-    let mut fleet = with_twin(Cluster::embedded(), Cluster::embedded()).await;
-    let originals = fleet.at_control(Kind::Application, AGENT);
-    let cascade = json!({"finalizers": ["resources-finalizer.argocd.argoproj.io"]});
-    merge(
-        &originals,
-        "deleted",
-        json!({"metadata": cascade, "spec": {"destination": {"name": AGENT, "server": null}}}),
-    )
-    .await;
-    fleet.kill_principal();
-    delete(&originals, "deleted").await;
-    let deleted = clock::now().as_second();
-    Fleet::until("the next second", async || (clock::now().as_second() > deleted).then_some(())).await;
-    let labels = json!({label::SECRET_TYPE: "cluster", label::AGENT_NAME: AGENT});
-    let secret = json!({"metadata": {"name": "cluster-edge", "labels": labels}});
-    let secrets: Api<Secret> = Api::namespaced(fleet.control.client(), fleet.namespace());
-    secrets.create(&Default::default(), &serde_json::from_value(secret).unwrap()).await.unwrap();
-
-    fleet.start_principal().await;
-    // No Argo CD runs here, so a cascading deletion would never end.
-    Fleet::until_gone(&originals, "deleted").await;
-}

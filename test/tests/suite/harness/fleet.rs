@@ -90,6 +90,7 @@ pub(crate) struct Fleet {
     pub(crate) controller_timeout: Option<Duration>,
     /// Maps Applications to agents by their destination.
     pub(crate) by_destination: bool,
+    pub(crate) ignores_destinations: bool,
     pub(crate) allowed_namespaces: Vec<NamePattern>,
     pub(crate) label_selector: Option<String>,
     pub(crate) deletion_limit: Option<usize>,
@@ -227,6 +228,7 @@ impl Fleet {
             cluster_cache: None,
             controller_timeout: None,
             by_destination: false,
+            ignores_destinations: false,
             allowed_namespaces: vec![NamePattern::new("*").unwrap()],
             label_selector: None,
             deletion_limit: None,

@@ -337,7 +337,7 @@ pub(super) fn cases() -> Vec<Case> {
             Create(Control, "secret", cluster("another")),
             "cluster-duplicate",
             "another, cluster-edge-1",
-            "leave one",
+            "only cluster-edge-1 counts",
             &[],
         ),
         (blocklist("not-a-fingerprint"), "blocklist-entry", "not-a-fingerprint", "64 hexadecimal", &[]),

@@ -23,6 +23,7 @@ use super::observations::QuestionedCopy;
 use super::verdict::{self, CopyVerdict, OriginalState, Search};
 use crate::sync::deletion::ledger::rules::{Cause, CopyId, DeletionRequest, Question};
 use crate::sync::outbound::{SendAs, put};
+use crate::sync::status::destinations::SecretGap;
 
 /// UIDs that were listed from the API server, to check whether originals that the informers lack are really gone.
 #[derive(Default)]
@@ -72,6 +73,15 @@ impl DeletionController {
         listed: &ListedUids,
     ) {
         let (agent_name, key) = copy;
+        let application = if key.kind == Kind::Application { original } else { None };
+        match application.and_then(|application| self.destinations.secret_gap(application)) {
+            // A request would be recorded, and the deletion would then outlast the return of the cluster Secret.
+            Some(SecretGap::Ends(_)) => return,
+            Some(SecretGap::InDoubt) => {
+                self.ledger.with(|state| state.rules.hold(&question.uid, Reason::Unrecorded))
+            }
+            Some(SecretGap::Waits(_)) | None => {}
+        }
         let state = match original {
             Some(original) if original.is_deleting() => OriginalState::Deleting,
             Some(_) => OriginalState::Live,

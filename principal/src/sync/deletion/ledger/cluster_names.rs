@@ -31,16 +31,14 @@ pub(crate) struct KnownNames {
 }
 
 impl KnownNames {
-    /// Adds the names in the present cluster Secrets of an agent.
-    pub(crate) fn add(&mut self, agent: &AgentName, secrets: Vec<ClusterNames>) {
-        for names in secrets {
-            // A URL with credentials is left out, because it would be stored in a ConfigMap.
-            let server = names.server.clone().filter(|server| !server.contains('@')).unwrap_or_default();
-            let project = names.projects.first().cloned().unwrap_or_default();
-            let entry = [agent.to_string(), names.name().to_owned(), server, project];
-            if self.entries.len() < MAX_ENTRIES || self.entries.contains_key(&entry) {
-                self.entries.insert(entry, true);
-            }
+    /// Adds the names in the present cluster Secret of an agent.
+    pub(crate) fn add(&mut self, agent: &AgentName, names: &ClusterNames) {
+        // A URL with credentials is left out, because it would be stored in a ConfigMap.
+        let server = names.server.clone().filter(|server| !server.contains('@')).unwrap_or_default();
+        let project = names.project.clone().unwrap_or_default();
+        let entry = [agent.to_string(), names.name().to_owned(), server, project];
+        if self.entries.len() < MAX_ENTRIES || self.entries.contains_key(&entry) {
+            self.entries.insert(entry, true);
         }
     }
 
@@ -166,7 +164,7 @@ mod tests {
     fn name_of_another_cluster_is_no_former_one() {
         let mut known = KnownNames::default();
         let edge = AgentName::new("edge").unwrap();
-        known.add(&edge, vec![named("prod")]);
+        known.add(&edge, &named("prod"));
         let secret = |agent: &str| -> Secret {
             let labels = json!({label::SECRET_TYPE: "cluster", label::AGENT_NAME: agent});
             let data = json!({"name": ByteString("prod".into())});
@@ -184,9 +182,9 @@ mod tests {
     #[test]
     fn projects_reach_renamed_clusters_by_their_former_names() {
         let mut known = KnownNames::default();
-        known.add(&AgentName::new("edge").unwrap(), vec![named("site-1")]);
-        known.add(&AgentName::new("edge").unwrap(), vec![named("site1")]);
-        known.add(&AgentName::new("edge-2").unwrap(), vec![named("site-2")]);
+        known.add(&AgentName::new("edge").unwrap(), &named("site-1"));
+        known.add(&AgentName::new("edge").unwrap(), &named("site1"));
+        known.add(&AgentName::new("edge-2").unwrap(), &named("site-2"));
         assert!(known.has_unwritten());
         let stored = BTreeMap::from([(KEY.to_owned(), known.text())]);
         let mut next = KnownNames::default();
@@ -202,7 +200,7 @@ mod tests {
     #[test]
     fn names_are_stored_again_after_an_earlier_release() {
         let mut known = KnownNames::default();
-        known.add(&AgentName::new("edge").unwrap(), vec![named("site-1")]);
+        known.add(&AgentName::new("edge").unwrap(), &named("site-1"));
         known.set_stored(known.len());
         assert!(!known.has_unwritten());
         known.learn(&BTreeMap::new());

@@ -376,6 +376,17 @@ impl DeletionRules {
         }
     }
 
+    /// Returns true if the deletion of an original is decided, or waits for that.
+    pub(crate) fn is_requested(&self, uid: &SourceUid) -> bool {
+        self.verdict(uid).is_some() || self.waiting.values().any(|deletion| deletion.uid == *uid)
+    }
+
+    /// Holds the deletion of an original for all its copies, until a person confirms it.
+    pub(crate) fn hold(&mut self, uid: &SourceUid, reason: Reason) {
+        let held = Verdict::timeless(Ruling::Held(reason));
+        self.change(&[RecordChange::Deletion(UidHash::of(uid), Some(held))]);
+    }
+
     pub(crate) fn is_held(&self, uid: &SourceUid) -> bool {
         matches!(self.state(uid), Some(Ruling::Held(_)))
     }

@@ -24,7 +24,8 @@ impl Inventory {
 
     /// Returns the names of an autonomous agent's cluster, in its own Argo CD and at the control plane.
     pub(crate) fn cluster_names(&self, agent: &Agent) -> NamesOnBothSides {
-        let there = ClusterNames::in_cluster().with(agent.state::<SyncState>().cluster_names.lock().clone());
+        let there =
+            ClusterNames::in_cluster().with_aliases(agent.state::<SyncState>().cluster_names.lock().clone());
         NamesOnBothSides { there, here: self.mapping.clusters.names(&agent.name) }
     }
 

@@ -5,6 +5,7 @@ use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, PostParams};
 use serde_json::json;
 use tiphys_admin::agent_registry::{self, Entry, RefusalReason};
+use tiphys_admin::held_deletion::KNOWN_ORIGINALS;
 use tiphys_core::process::clock;
 use tiphys_core::security::blocklist::Revoked;
 use tiphys_core::security::pki::{Ca, Purpose};
@@ -17,7 +18,7 @@ use tiphys_proto::join::renewal_client::RenewalClient;
 use tiphys_test::installation::{Edge, resources};
 
 use super::{NAMESPACE, Stage};
-use crate::harness::fleet::{DAY, Fleet, application, delete, revision};
+use crate::harness::fleet::{DAY, Fleet, application, create_namespace, delete, revision};
 
 const AGENT: &str = "edge-1";
 
@@ -119,6 +120,33 @@ async fn running_agent_keeps_its_name_without_its_secret() {
     until_entry(&stage, gone, "a free name", |entry| entry.cluster.is_none()).await;
     let entry = agent_registry::read(&maps(&stage), &AGENT.parse().unwrap()).await.unwrap();
     assert!(!entry.admits("another cluster", clock::now()));
+    stage.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn deleted_agent_ends_the_deletions_that_wait_for_it() {
+    let stage = Stage::start(&[]).await;
+    register(&stage).await;
+    let originals = resources(&stage.control.client(), Kind::Application, Some(AGENT));
+    create_namespace(&stage.control.client(), AGENT).await;
+    let mut shop = application("shop", "main");
+    shop.finalizers_mut().push("resources-finalizer.argocd.argoproj.io".to_owned());
+    originals.create(&PostParams::default(), &shop).await.unwrap();
+    delete(&originals, "shop").await;
+    Fleet::until("the record of the deletion", async || {
+        maps(&stage).get(KNOWN_ORIGINALS).await.ok()?.binary_data?.remove("released")
+    })
+    .await;
+
+    let secrets: Api<Secret> = Api::namespaced(stage.control.client(), NAMESPACE);
+    secrets.delete("cluster-edge-1", &DeleteParams::default()).await.unwrap();
+    Fleet::until_is(&originals, "shop", "the remedy", |it| {
+        it.data.to_string().contains("tiphys agent delete")
+    })
+    .await;
+    block(&stage, &Revoked::Name(AGENT.parse().unwrap())).await;
+    Fleet::until_gone(&originals, "shop").await;
     stage.end().await;
 }
 

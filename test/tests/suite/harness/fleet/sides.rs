@@ -110,6 +110,7 @@ impl Fleet {
         let plane = &mut config.control_plane;
         plane.sync.allowed_namespaces = self.allowed_namespaces.clone();
         plane.sync.destination_based_mapping = self.by_destination;
+        plane.sync.ignore_destinations = self.ignores_destinations;
         plane.sync.namespace_creation = self.create_namespaces.then(NamespaceCreation::default);
         plane.sync.label_selector = self.label_selector.clone();
         plane.sync.deletion_limit = self.deletion_limit;

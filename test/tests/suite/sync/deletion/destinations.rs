@@ -12,7 +12,7 @@ use tiphys_model::Kind;
 use tiphys_test::installation::resources;
 
 use super::argocd::CASCADE;
-use super::stage::{AGENT, APPLICATIONS, Stage, application_with};
+use super::stage::{AGENT, APPLICATIONS, OTHER, Stage, application_with};
 use crate::harness::fleet::{Cluster, Fleet, create_namespace, delete, merge, revision};
 
 const NAME: &str = "cascade";
@@ -34,7 +34,7 @@ async fn register(stage: &Stage, agent: Option<&str>, name: &str, server: &str) 
     secrets(stage).create(&PostParams::default(), &serde_json::from_value(secret).unwrap()).await.unwrap();
 }
 
-/// Gives the agent a second cluster Secret, with which it is admitted when it loses that of [`register`].
+/// Gives the agent a second cluster Secret, which counts while the agent lacks that of [`register`].
 async fn register_own_name(stage: &Stage) {
     let labels = json!({"argocd.argoproj.io/secret-type": "cluster", "argocd-agent.argoproj-labs.io/agent-name": AGENT});
     let secret = json!({"metadata": {"name": "own-name", "labels": labels}, "stringData": {"name": AGENT}});
@@ -263,7 +263,10 @@ async fn changed_mapping_keeps_what_leads_elsewhere() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changed_mapping_shows_refused_destinations() {
     let mut stage = Stage::by_destination().await;
-    register(&stage, None, "office", "https://office.example.com").await;
+    register(&stage, Some(OTHER), "office", "https://office.example.com").await;
+    // Secrets and Applications have separate watches. Only a start reads the Secrets first.
+    stage.restart_principal(|_| {}).await;
+    stage.until_followed().await;
     lead_to(&stage, json!({"name": "office"})).await;
     Fleet::until_gone(&stage.copies(), NAME).await;
     stage.restart_principal(|fleet| fleet.by_destination = false).await;

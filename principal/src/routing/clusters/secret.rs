@@ -1,0 +1,106 @@
+//! The part of a cluster Secret that the principal keeps in memory. It has no credentials.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Secret;
+use kube::ResourceExt as _;
+use tiphys_admin::agent_registry::SecretIdentity;
+use tiphys_kube::cluster_secret;
+use tiphys_model::AgentName;
+use tiphys_model::argocd::{annotation, is_true, label};
+
+/// Identifies a cluster Secret. The order keeps the Secrets that name one agent together.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SecretKey {
+    /// The agent that the Secret names, or `None` if it names none.
+    pub(crate) agent: Option<AgentName>,
+    /// The name of the Secret.
+    pub(crate) secret: String,
+}
+
+/// A cluster Secret, or the Secret of a machine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ClusterSecret {
+    pub(crate) key: SecretKey,
+    /// The cluster's name in Argo CD.
+    pub(super) name: Option<String>,
+    pub(super) server: Option<String>,
+    pub(super) project: Option<String>,
+    /// The namespaces of the cluster that `project` may use. An empty list allows all.
+    pub(super) namespaces: Vec<String>,
+    pub(super) labels: BTreeMap<String, String>,
+    pub(super) created: Option<Timestamp>,
+    /// True if the Secret lets the control plane's own application controller deploy to the cluster, without an agent.
+    pub(super) is_direct: bool,
+}
+
+impl ClusterSecret {
+    /// Parses a cluster Secret or the Secret of a machine. Returns `None` for any other Secret.
+    pub(crate) fn read(secret: &Secret) -> Option<Arc<Self>> {
+        let labels = secret.metadata.labels.clone()?;
+        let agent = cluster_secret::agent(secret);
+        if agent.is_none() && labels.get(label::SECRET_TYPE).is_none_or(|kind| kind != "cluster") {
+            return None;
+        }
+
+        let text = |key| {
+            let value = secret.data.as_ref()?.get(key)?;
+            String::from_utf8(value.0.clone()).ok().filter(|text| !text.is_empty())
+        };
+        let namespaces = text("namespaces").unwrap_or_default();
+        let namespaces = namespaces.split(',').map(str::trim).filter(|name| !name.is_empty());
+        let is_skipped = secret.annotations().get(annotation::SKIP_RECONCILE).is_some_and(|it| is_true(it));
+        let is_direct =
+            agent.as_ref().is_none_or(|agent| !is_skipped && cluster_secret::is_direct(secret, agent));
+        Some(Arc::new(Self {
+            key: SecretKey { agent, secret: secret.metadata.name.clone()? },
+            name: text("name"),
+            server: text("server"),
+            project: text("project"),
+            namespaces: namespaces.map(str::to_owned).collect(),
+            labels,
+            created: secret.metadata.creation_timestamp.as_ref().map(|time| time.0),
+            is_direct,
+        }))
+    }
+
+    /// Returns true if two Secrets are equal except for their labels, on which the resources of an agent do not depend.
+    pub(super) fn has_names_of(&self, other: &Self) -> bool {
+        self.key == other.key
+            && self.name == other.name
+            && self.server == other.server
+            && self.project == other.project
+            && self.namespaces == other.namespaces
+            && self.created == other.created
+    }
+
+    pub(super) fn name(&self) -> Option<&str> {
+        self.name.as_deref()
+    }
+
+    /// Returns the URL without slashes at its end, as Argo CD compares it.
+    pub(super) fn server(&self) -> Option<&str> {
+        self.server.as_deref().map(|server| server.trim_end_matches('/'))
+    }
+
+    pub(super) fn project(&self) -> Option<&str> {
+        self.project.as_deref()
+    }
+
+    /// Returns the texts under which the Secret is in the index.
+    pub(super) fn texts(&self) -> impl Iterator<Item = &str> {
+        self.name().into_iter().chain(self.server()).chain(self.project())
+    }
+
+    pub(super) fn agent_in_url(&self) -> Option<&str> {
+        cluster_secret::agent_in_url(self.server()?)
+    }
+
+    pub(super) fn identity(&self) -> SecretIdentity {
+        let name = self.name().unwrap_or_default();
+        let server = self.server().unwrap_or_default();
+        SecretIdentity::new(&self.key.secret, self.project(), name, server)
+    }
+}
