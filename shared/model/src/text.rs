@@ -104,16 +104,38 @@ pub fn abridged(message: &str) -> String {
 }
 
 /// Replaces the user name and password of each URL in a text by `***`, whatever its scheme, and also without one, as in
-/// `USER:PASSWORD@HOST:PATH`. The user of SSH is no secret, and stays unless it has a password.
+/// `USER:PASSWORD@HOST:PATH`. The user of SSH is no secret, and stays unless it has a password. The values in a query are
+/// replaced, too, except for the name of an agent.
 ///
 /// People write passwords without escaping them, so these may contain `/`, `@`, quotes and spaces. In doubt, too much is hidden.
 pub fn without_credentials(text: &str) -> String {
+    // A password can look like a query, so it has to go first.
+    without_logins(text).split_inclusive(char::is_whitespace).map(without_query_values).collect()
+}
+
+fn without_query_values(word: &str) -> Cow<'_, str> {
+    let Some(start) = word.find("://").and_then(|scheme| Some(scheme + word[scheme..].find(['?', '&'])? + 1))
+    else {
+        return Cow::Borrowed(word);
+    };
+    let (url, rest) = word.split_at(start);
+    let query = rest.trim_end_matches(|c: char| c.is_whitespace() || "\"'):,;]".contains(c));
+    let hide = |pair: &str| match pair.split_once('=') {
+        Some((key, _)) if key != "agentName" => format!("{key}=***"),
+        Some(_) | None => pair.to_owned(),
+    };
+    let pairs: Vec<String> = query.split('&').map(hide).collect();
+    Cow::Owned(format!("{url}{}{}", pairs.join("&"), &rest[query.len()..]))
+}
+
+fn without_logins(text: &str) -> String {
     let mut cleaned = String::with_capacity(text.len());
     // The position in `cleaned` of credentials that a space has interrupted.
     let mut interrupted = None;
     for word in text.split_inclusive(char::is_whitespace) {
         let Some(at_sign) = last_at_sign(word) else {
-            interrupted = interrupted.or(unfinished_credentials(word).map(|start| cleaned.len() + start));
+            interrupted =
+                interrupted.or_else(|| unfinished_credentials(word).map(|start| cleaned.len() + start));
             cleaned.push_str(word);
             continue;
         };
@@ -230,6 +252,11 @@ mod tests {
             ("ssh://git:hidden@example.com:22/a", "ssh://***@example.com:22/a"),
             ("clone 'git:hidden@example.com:a/b.git'", "clone '***@example.com:a/b.git'"),
             ("parse \"https://ada:my old key@host\": bad", "parse \"https://***@host\": bad"),
+            (
+                "cluster \"https://a?agentName=b&token=hidden\": no",
+                "cluster \"https://a?agentName=b&token=***\": no",
+            ),
+            ("http://a:1/b?user=c@example.com&token=hidden", "http://***@example.com&token=***"),
             ("redis://:hidden@a and nats://b:c@d", "redis://***@a and nats://***@d"),
         ] {
             assert_eq!(without_credentials(text), expected);

@@ -10,6 +10,7 @@ use tiphys_kube::pod_status::Outlook;
 use tiphys_model::argocd::{Application, HydratedBranch, ProjectSpec, label};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::pattern::NamePattern;
+use tiphys_model::text::without_credentials;
 use tiphys_model::{AgentName, Kind, Object};
 use tiphys_principal::routing::{Destination, Mapping, Rule};
 use tiphys_rules::rollouts::policy::Rollout;
@@ -460,7 +461,10 @@ fn check_destinations(findings: &mut Findings<'_>, control: &ControlPlane) {
     for (why, Affected { count, example }) in unrouted {
         findings.error(
             Check::DestinationInvalid,
-            format!("{count} Applications are sent to no agent, for example {example}: {why}"),
+            format!(
+                "{count} Applications are sent to no agent, for example {example}: {}",
+                without_credentials(&why)
+            ),
             "write the name or the server URL of the cluster Secret of their agent into spec.destination",
         );
     }
