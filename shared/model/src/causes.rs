@@ -3,7 +3,7 @@
 //! Errors of Argo CD, Helm and API servers quote what they refuse: a URL with its password, a Helm value, the variables of a Job.
 //! No search finds all such secrets, so only phrases from a fixed list are passed on.
 
-/// Phrases in the errors of Argo CD, Git, Helm, Kubernetes, TLS and the operating system that tell what has gone wrong.
+/// Phrases in the errors of Argo CD, Git, Helm, Kubernetes, TLS, Tiphys and the operating system that tell what has gone wrong.
 const PHRASES: &[&str] = &[
     // Connections
     "address already in use",
@@ -65,6 +65,18 @@ const PHRASES: &[&str] = &[
     "specifications of the schema",
     "sync window",
     "unable to resolve",
+    // Destinations, and refusals of agents
+    "another cluster",
+    "another control plane",
+    "clusters with the same",
+    "deletion waits",
+    "destination-based-mapping",
+    "is ignored",
+    "is not the cluster of agent",
+    "no cluster secret",
+    "no clusters with this name",
+    "secret is gone",
+    "was deleted or blocked",
 ];
 
 /// Returns the well-known phrases that an error contains, such as `connection refused`.
