@@ -102,7 +102,7 @@ labels:
 {{- if not (kindIs "invalid" $value) }}{{ include "tiphys-agent.text" $value }}{{ end -}}
 {{- end }}
 
-{{- /* The flag that limits the writes of the role `read` to those in resourceProxy.rules, unless a parameter lifts the limit. */ -}}
+{{- /* The flag that limits the writes of the role `read` to those in resourceProxy.rules, unless a parameter lifts or replaces the limit. */ -}}
 {{- define "tiphys-agent.writeLimit" -}}
 {{- $writing := list -}}
 {{- range .Values.resourceProxy.rules -}}
@@ -114,7 +114,8 @@ labels:
 {{- $writing = append $writing $rule -}}
 {{- end -}}
 {{- end -}}
-{{- if ne (include "tiphys-agent.param" (list . "agent.proxy-read-only")) "false" -}}
+{{- $isLifted := eq (include "tiphys-agent.param" (list . "agent.proxy-read-only")) "false" -}}
+{{- if not (or $isLifted (include "tiphys-agent.param" (list . "agent.proxy-write-rules"))) -}}
 {{- if $writing }}{{ printf "--proxy-write-rules=%s" (toJson (dict "rules" $writing)) | replace "'" "''" | squote }}{{ else }}--proxy-read-only{{ end -}}
 {{- end -}}
 {{- end }}
