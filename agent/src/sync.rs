@@ -43,7 +43,7 @@ use self::options::SyncSettings;
 use self::outbound::{Outbound, Subject};
 use self::resource_watch::ResourceWatch;
 use self::resync::Resync;
-use self::secret_key::SecretKey;
+use self::secret_key::ServerSecretKey;
 use self::spec::catalog_imports::Imports;
 use self::spec::copies::Copies;
 use self::spec::merges::Merges;
@@ -102,7 +102,7 @@ impl Synchronisation {
         let rules = reconciler_rules(settings, &event_recorder);
         let backend = Backend::managed_by(client.clone(), FIELD_MANAGER);
         let reconciler = Arc::new(Reconciler::new(stores, backend, rules));
-        let secret_key = Arc::new(SecretKey::new(context));
+        let secret_key = Arc::new(ServerSecretKey::new(context));
         let merges = Arc::new(Merges::new(context, reconciler.clone(), secret_key.subscribe()));
 
         let outbound = Arc::new(Outbound::new(

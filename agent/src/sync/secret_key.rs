@@ -28,7 +28,7 @@ use crate::sync::contention::Contention;
 
 /// The component that writes the key where it is missing, and reports if it cannot. It never creates the Secret, because an
 /// installer would fail on one that it has not created itself.
-pub(super) struct SecretKey {
+pub(super) struct ServerSecretKey {
     secrets: Api<Secret>,
     namespace: String,
     problems: ArgoCdProblems,
@@ -36,7 +36,7 @@ pub(super) struct SecretKey {
 }
 
 #[tonic::async_trait]
-impl Component for SecretKey {
+impl Component for ServerSecretKey {
     async fn watch(&self, _: &Components) {
         let mut states = Reflector::one(self.secrets.clone(), SECRET)
             .warning("cannot make sure that argo cd has a server.secretkey");
@@ -74,7 +74,7 @@ impl Component for SecretKey {
     }
 }
 
-impl SecretKey {
+impl ServerSecretKey {
     pub(super) fn new(context: &Context) -> Self {
         let namespace = context.principal().namespaces().own().to_owned();
         let secrets = Api::namespaced(context.client(), &namespace);
