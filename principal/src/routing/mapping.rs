@@ -384,7 +384,8 @@ impl Mapping {
 }
 
 /// Returns true if the control plane's own application controller has made the last comparison of an Application. A cluster's
-/// controller compares only copies, whose destination is `in-cluster`.
+/// controller compares only copies, whose destination is `in-cluster`. So the result is false for that destination, whoever has
+/// compared it.
 pub(crate) fn is_compared_at_control_plane(application: &Object) -> bool {
     let status = Application::of(application).status();
     let compared = status.sync().compared_to().map(ComparedTo::destination);

@@ -18,7 +18,11 @@ impl Destinations {
     pub(crate) fn is_left_to_argocd(&self, application: &Object) -> bool {
         let mapping = self.inventory.mapping();
         let is_of_agent = |destination: &Destination| match destination {
-            Destination::Agent(agent) => self.is_or_was_agent(agent),
+            // The cluster may have returned to direct management, under the same name and in the same namespace.
+            Destination::Agent(agent) if self.registry.has_lost_secret(agent) => {
+                !is_compared_at_control_plane(application)
+            }
+            Destination::Agent(agent) => self.registry.is_known(agent),
             Destination::Other | Destination::Nowhere(_) | Destination::Unread => false,
         };
         if is_of_agent(&mapping.destination(application))

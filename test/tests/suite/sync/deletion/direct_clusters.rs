@@ -11,6 +11,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::{collection, option};
 use serde_json::{Value, json};
+use tiphys_admin::agent_registry::{self, Entry};
 use tiphys_model::Kind;
 use tiphys_model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER, annotation, label};
 use tiphys_model::pattern::NamePattern;
@@ -23,13 +24,16 @@ use crate::harness::fleet::{Cluster, Fleet, create_namespace, merge};
 /// The namespace of the principal and of Argo CD.
 const ARGOCD: &str = "argocd";
 /// The names of the direct clusters. The last is also that of a namespace.
-const CLUSTERS: [&str; 3] = ["office", "Main Office", "team-local"];
+const CLUSTERS: [&str; 3] = ["office", "Main Office", RETURNED];
+const RETURNED: &str = "team-local";
 
 #[derive(Clone, Debug)]
 struct Installation {
     by_destination: bool,
     ignores_destinations: bool,
     allowed_namespaces: &'static str,
+    /// Whether the cluster [`RETURNED`] has had an agent.
+    has_former_agent: bool,
     secrets: [DirectSecret; CLUSTERS.len()],
     applications: Vec<DirectApplication>,
 }
@@ -57,7 +61,7 @@ struct DirectApplication {
 
 prop_compose! {
     fn applications()(
-        namespace in select(vec![ARGOCD, "team-local", AGENT]),
+        namespace in select(vec![ARGOCD, RETURNED, AGENT]),
         cluster in option::weighted(0.75, 0..CLUSTERS.len()),
         is_by_url in any::<bool>(),
         is_compared in any::<bool>(),
@@ -71,12 +75,13 @@ prop_compose! {
         by_destination in any::<bool>(),
         ignores_destinations in any::<bool>(),
         allowed_namespaces in select(vec!["*", "*", "team-*"]),
+        has_former_agent in any::<bool>(),
         secrets in proptest::array::uniform(select(vec![
             DirectSecret::Plain, DirectSecret::Labelled, DirectSecret::Ambiguous, DirectSecret::Removed,
         ])),
         applications in collection::vec(applications(), 20..40),
     ) -> Installation {
-        Installation { by_destination, ignores_destinations, allowed_namespaces, secrets, applications }
+        Installation { by_destination, ignores_destinations, allowed_namespaces, has_former_agent, secrets, applications }
     }
 }
 
@@ -92,6 +97,9 @@ impl Installation {
                 && application.cluster.is_some()
                 && names_cluster
                 && application.is_compared;
+        }
+        if self.has_former_agent && !self.by_destination && application.namespace == RETURNED {
+            return application.cluster.is_some() && application.is_compared;
         }
         // Without a cluster and without a comparison, it cannot be told from a typing error.
         names_cluster || application.is_compared
@@ -241,11 +249,15 @@ async fn run(installation: Installation) {
     fleet.namespace = ARGOCD.to_owned();
     create_namespace(&fleet.cluster(AGENT).client(), ARGOCD).await;
     let client = fleet.control.client();
-    for namespace in [ARGOCD, "team-local", AGENT] {
+    for namespace in [ARGOCD, RETURNED, AGENT] {
         create_namespace(&client, namespace).await;
     }
     let secrets = Api::namespaced(client.clone(), &fleet.namespace);
     create_secrets(&secrets, &installation).await;
+    if installation.has_former_agent {
+        let maps = Api::namespaced(client.clone(), ARGOCD);
+        agent_registry::update(&maps, &RETURNED.parse().unwrap(), Entry::free_name).await.unwrap();
+    }
     let mut written = Written { client, applications: Vec::new() };
     written.create(&installation, "old").await;
 
