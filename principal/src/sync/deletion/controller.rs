@@ -32,6 +32,7 @@ use self::config_maps::DeletionStore;
 use crate::component::{Component, ResourceChange, Stage, WaitingFor};
 use crate::fleet::sessions::SessionHandle;
 use crate::metrics::Metrics;
+use crate::routing::clusters::Destination;
 use crate::routing::status_queue::Urgency;
 use crate::sync::deletion::ledger::DeletionLedger;
 use crate::sync::outbound::Outbound;
@@ -125,6 +126,12 @@ impl DeletionController {
     fn on_deletion(&self, kind: Kind, original: &Object) {
         let agent = match kind {
             Kind::Application if self.destinations.is_left_to_argocd(original) => None,
+            // The record of such a deletion would make it wait for an agent that it was never meant for.
+            Kind::Application
+                if matches!(self.destinations.destination(original), Destination::Nowhere(_)) =>
+            {
+                None
+            }
             Kind::Application => self.inventory.mapping().owner_of_original(original),
             // One agent is enough, because the decision is about the original.
             Kind::Repository => {

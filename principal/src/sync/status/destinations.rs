@@ -133,12 +133,13 @@ impl Destinations {
 
     /// Returns where an Application is deployed. With destination-based mapping, a name that belongs to no known agent
     /// leads nowhere: it may be a typing error.
-    fn destination(&self, application: &Object) -> Destination {
+    pub(crate) fn destination(&self, application: &Object) -> Destination {
         match self.secret_gap(application) {
             Some(SecretGap::Waits(agent)) => {
                 return Destination::Nowhere(format!(
-                    "the deletion waits, because agent {agent} has no cluster Secret: restore that, or end the deletion \
-                     without the workload by `tiphys agent delete {agent}`"
+                    "the deletion waits, because the cluster Secret of agent {agent} is gone or does not have this destination: \
+                     restore that, or name the agent's cluster in spec.destination; `tiphys agent delete {agent}` ends the \
+                     deletion without the workload"
                 ));
             }
             Some(SecretGap::Ends(agent)) => {
@@ -386,6 +387,9 @@ impl Destinations {
     /// Checks all Applications after the start.
     async fn check_all(&self) {
         self.is_ready.store(true, Ordering::Relaxed);
+        for agent in self.inventory.mapping().clusters.agents() {
+            self.unmark_deletions(&agent);
+        }
         // An earlier process may have had another mapping, or may have ended before it finished a deletion.
         for application in self.inventory.application_store().all() {
             if !self.inventory.mapping().by_destination || self.may_end_deletion(&application) {
@@ -442,7 +446,7 @@ impl Destinations {
         }
         let Some(why) = &reset.why else { return };
         if reset.seen.is_deleting() {
-            tracing::info!(%key, why, "an application that is being deleted has no valid destination; its workload is kept");
+            tracing::info!(%key, why, "an application that is being deleted has no valid destination");
         } else {
             tracing::warn!(%key, why, "an application has no valid destination; its copy and its workload are kept");
             self.inventory.agents().event_recorder.leads_nowhere(&reset.seen, why);

@@ -78,7 +78,7 @@ impl DeletionController {
             // A request would be recorded, and the deletion would then outlast the return of the cluster Secret.
             Some(SecretGap::Ends(_)) => return,
             Some(SecretGap::InDoubt) => {
-                self.ledger.with(|state| state.rules.hold(&question.uid, Reason::Unrecorded))
+                self.ledger.with(|state| state.rules.hold(&question.uid, Reason::Unrecorded));
             }
             Some(SecretGap::Waits(_)) | None => {}
         }

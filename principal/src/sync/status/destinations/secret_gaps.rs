@@ -13,13 +13,14 @@ use super::Destinations;
 use crate::routing::clusters::Destination;
 use crate::routing::mapping::cluster_text_of;
 
-/// How long after a Secret's return the ApplicationSet controller may still act on its absence.
-const GENERATOR_LAG: SignedDuration = SignedDuration::from_secs(5);
+/// How long after a Secret's return the ApplicationSet controller may still act on its absence. It reads the clusters first, and may
+/// then wait for Git, an SCM provider or a plugin.
+const GENERATOR_LAG: SignedDuration = SignedDuration::from_mins(5);
 
 /// What a missing or a new cluster Secret means for the deletion of an Application.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SecretGap {
-    /// The agent has no Secret, but had one when the deletion began. The deletion waits for the Secret's return.
+    /// The destination led to this agent when the deletion began, and a lost or changed Secret has ended that. The deletion waits.
     Waits(AgentName),
     /// The deletion began while the agent had no Secret, or users have deleted the agent. It ends without the workload.
     Ends(AgentName),
@@ -45,17 +46,26 @@ impl Destinations {
             return is_in_doubt.then_some(SecretGap::InDoubt);
         }
 
+        if named
+            .as_ref()
+            .is_some_and(|agent| self.registry.is_known(agent) && !self.registry.has_lost_secret(agent))
+        {
+            return None;
+        }
+
         // Without its Secret, the cluster's name and URL lead nowhere.
         let mut agents = Vec::from_iter(named);
         if mapping.by_destination {
             agents.extend(self.ledger.agents_called(cluster_text_of(application)));
         }
-        let agent = agents.into_iter().find(|agent| self.registry.has_lost_secret(agent))?;
-        if is_recorded() && !self.inventory.agents().is_removed(&agent) {
-            Some(SecretGap::Waits(agent))
-        } else {
-            Some(SecretGap::Ends(agent))
+        let may_return =
+            |agent: &&AgentName| self.is_or_was_agent(agent) && !self.inventory.agents().is_removed(agent);
+        if let Some(agent) = agents.iter().find(may_return)
+            && is_recorded()
+        {
+            return Some(SecretGap::Waits(agent.clone()));
         }
+        agents.into_iter().find(|agent| self.registry.has_lost_secret(agent)).map(SecretGap::Ends)
     }
 }
 
@@ -82,8 +92,8 @@ mod tests {
         for (created, deleted, owners, expected) in [
             (0, 99, json!([]), true),
             (0, 100, json!([]), false),
-            (0, 104, set.clone(), true),
-            (0, 105, set.clone(), false),
+            (0, 399, set.clone(), true),
+            (0, 400, set.clone(), false),
             (100, 101, set, false),
         ] {
             let metadata = json!({"creationTimestamp": at(created), "deletionTimestamp": at(deleted), "ownerReferences": owners});
