@@ -76,7 +76,8 @@ pub(crate) trait Component: Any + Send + Sync {
     fn on_cluster_secret(&self, _agent: &AgentName, _name: &str, _metadata: Option<&ObjectMeta>) {}
 
     /// Is called when the Secret that counts for the agent was added, replaced or lost, or has another name, URL, AppProject or
-    /// list of namespaces. If it stays lost, it is called again some time after the agent has left.
+    /// list of namespaces, and when another Secret gets or loses one of its names. If the Secret stays lost,
+    /// it is called again some time after the agent has left.
     fn on_cluster(&self, _agent: &AgentName) {}
 
     /// Is called when a rollout gives the agent another spec of an Application, or no longer makes it wait. `was_withheld` is

@@ -1,8 +1,9 @@
 //! Finds the cluster Secrets of an agent, and parses labels for them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::Secret;
+use futures::future::join_all;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::ResourceExt;
 use kube::api::ListParams;
 use tiphys_admin::agent_registry;
@@ -36,7 +37,7 @@ pub(crate) async fn cluster_secrets(site: &Site, agent: &AgentName) -> Result<Ve
     Ok(found)
 }
 
-/// Returns the cluster Secrets of an agent, under whichever names users have given them.
+/// Returns the cluster Secrets that name an agent, including those that the principal ignores.
 pub(crate) async fn find_cluster_secrets(site: &Site, agent: &AgentName) -> Result<Vec<Secret>, Failure> {
     let mut found = cluster_secrets(site, agent).await?;
     // A Secret that names no agent stands for a cluster that Argo CD manages directly.
@@ -44,14 +45,19 @@ pub(crate) async fn find_cluster_secrets(site: &Site, agent: &AgentName) -> Resu
     Ok(found)
 }
 
-/// Returns the name of the Secret that counts for an agent, as the principal chooses it among `secrets`.
-pub(crate) async fn chosen_secret(site: &Site, agent: &AgentName, secrets: &[Secret]) -> Option<String> {
+/// Returns the clusters in `secrets`, with the Secret for each agent that the principal chooses.
+pub(crate) async fn clusters_of(site: &Site, secrets: &[Secret]) -> Clusters {
     let clusters = Clusters::from_secrets(secrets);
-    // For a user who may not read the registry, the choice is that for an agent which has never connected.
-    if let Ok(entry) = agent_registry::read(&site.api(), agent).await {
-        clusters.remember(agent, entry.secret.as_ref());
+    let agents = secrets.iter().filter_map(cluster_secret::agent);
+    let shards: BTreeSet<String> = agents.map(|agent| agent_registry::shard_of(&agent)).collect();
+    let maps = site.api::<ConfigMap>();
+    // For a user who may not read the registry, the choice is that for agents which have never connected.
+    for shard in join_all(shards.iter().map(|name| maps.get(name))).await.iter().flatten() {
+        for (agent, entry) in agent_registry::entries(shard) {
+            clusters.remember(&agent, entry.secret.as_ref());
+        }
     }
-    clusters.secret_name(agent)
+    clusters
 }
 
 pub(crate) fn not_registered(site: &Site, agent: &AgentName) -> Failure {
@@ -72,7 +78,8 @@ pub(crate) async fn cluster_secret_of(site: &Site, agent: &AgentName) -> Result<
         return Err(not_registered(site, agent));
     }
     let names = joined(found.iter().map(ResourceExt::name_any), "");
-    let name = chosen_secret(site, agent, &found).await.unwrap_or_else(|| cluster_secret::name(agent));
+    let name =
+        clusters_of(site, &found).await.secret_name(agent).unwrap_or_else(|| cluster_secret::name(agent));
     let chosen = found.into_iter().find(|secret| count == 1 || secret.name_any() == name);
     chosen
         .or_fail(format!("there are {count} cluster Secrets for agent {agent}"))

@@ -6,6 +6,7 @@ use tiphys_model::AgentName;
 use tiphys_model::selector::{self, Selector};
 
 use super::client::{ApiClient, with_query};
+use super::cluster_secrets::clusters_of;
 use super::site::Site;
 use super::targets::Targets;
 use crate::failure::Failure;
@@ -154,10 +155,19 @@ pub(crate) fn no_such_agent(name: &str) -> Failure {
 /// Returns the agents, including machines, whose cluster Secrets match `selector`, or all with such a Secret if it is empty. If
 /// the user may not list Secrets, a principal is asked.
 pub(crate) async fn registered(site: &Site, selector: &str) -> Result<Vec<Summary>, Failure> {
-    let found = site.api::<k8s_openapi::api::core::v1::Secret>().list(&selection(selector)).await;
-    let found = found.map(|secrets| secrets.iter().map(Summary::new).collect());
+    let found = summaries(site, selector).await;
     let path = with_query("/api/agents", [("selector", selector)]);
     site.or_ask(found, &format!("cannot list Secrets in namespace {}", site.namespace), &path).await
+}
+
+/// Summarises the cluster Secrets that match `selector`, without those that the principal ignores. Only all Secrets of an agent
+/// together tell which one counts.
+async fn summaries(site: &Site, selector: &str) -> Result<Vec<Summary>, kube::Error> {
+    let api = site.api::<k8s_openapi::api::core::v1::Secret>();
+    let all = api.list(&selection("")).await?.items;
+    let clusters = clusters_of(site, &all).await;
+    let selected = if selector.is_empty() { all } else { api.list(&selection(selector)).await?.items };
+    Ok(selected.iter().filter(|secret| !clusters.ignores(secret)).map(Summary::new).collect())
 }
 
 /// Returns the names of the agents that the principals know, including those without a cluster Secret. The list is empty if

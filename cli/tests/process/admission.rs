@@ -1,9 +1,12 @@
-//! A deleted agent stays out, however it logs in.
+//! A deleted agent stays out, however it logs in, and commands use only the cluster Secret that counts.
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::Api;
+use serde_json::json;
+use tiphys_admin::agent_registry::{self, Entry, SecretIdentity};
 use tiphys_core::process::clock;
 use tiphys_core::security::passwords;
+use tiphys_model::argocd::label;
 
 use crate::free_port;
 use crate::serve::{DAY, Process, Stage, UNWATCHED, stage};
@@ -152,4 +155,32 @@ async fn standby_refuses_a_blocked_name() {
     ]);
     standby.wait_for("this site is on standby");
     pair.agent().wait_for(REFUSAL);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_leave_out_the_secret_of_a_team() {
+    let pair = Pair::new(stage().await, "mtls:subject:CN=([^,]+)", "mtls:any");
+    let client = &pair.stage.control.client;
+    let secrets: Api<Secret> = Api::namespaced(client.clone(), "argocd");
+    let create = async |name: &str, project: &str| {
+        let labels = json!({label::SECRET_TYPE: "cluster", label::AGENT_NAME: "edge-1", "env": name});
+        let server = format!("https://{name}?agentName=edge-1");
+        let entries = json!({"name": name, "server": server, "project": project});
+        let secret = json!({"metadata": {"name": name, "labels": labels}, "stringData": entries});
+        secrets.create(&Default::default(), &serde_json::from_value(secret).unwrap()).await.unwrap();
+    };
+    let remember = |entry: &mut Entry| entry.secret = Some(SecretIdentity::new("lost", None, "lost", ""));
+    let maps = Api::namespaced(client.clone(), "argocd");
+    agent_registry::update(&maps, &"edge-1".parse().unwrap(), remember).await.unwrap();
+    create("of-team", "team").await;
+    create("successor", "").await;
+
+    assert!(pair.does("agent approve edge-1 --yes").contains("successor is the cluster Secret"));
+    assert!(pair.does("agent list --label env=successor").contains("edge-1"));
+    assert!(pair.does("agent list --label env=of-team").contains("no agent matches"));
+    assert!(
+        pair.does("agent delete edge-1 --yes --force").contains("of-team names agent edge-1 but is ignored")
+    );
+    assert!(secrets.get_opt("successor").await.unwrap().is_none());
+    assert!(secrets.get_opt("of-team").await.unwrap().is_some());
 }

@@ -23,5 +23,6 @@ pub(super) async fn list(
 ) -> Result<Json<Vec<Summary>>, Refused> {
     let selector = credentials.own_agents(&parts, &selector).await?.unwrap_or(selector);
     let secrets = parts.api::<Secret>().list(&selection(&selector)).await?;
-    Ok(Json(secrets.iter().map(Summary::new).collect()))
+    let clusters = &parts.principal.applications.mapping.clusters;
+    Ok(Json(secrets.iter().filter(|secret| !clusters.ignores(secret)).map(Summary::new).collect()))
 }

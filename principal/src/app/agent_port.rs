@@ -113,6 +113,7 @@ impl AgentPort {
             })
         });
         let admission = self.admission(Some(&registry));
+        let clusters = registry.clusters().clone();
         let enrolment = self.enrolment.take().map(|config| {
             let namespace = principal.namespace.clone();
             Enrolment::new(
@@ -125,7 +126,7 @@ impl AgentPort {
                 namespace,
             )
         });
-        Onboarding::new(registration, enrolment, cluster_certificates, tasks)
+        Onboarding::new(registration, enrolment, cluster_certificates, clusters, tasks)
     }
 
     /// Serves agents until `cancel`, and then lets open streams end.

@@ -47,6 +47,7 @@ use self::registration::Registration;
 use crate::component::Component;
 use crate::fleet::admission::Admission;
 use crate::fleet::registry::AgentRegistry;
+use crate::routing::clusters::Clusters;
 
 /// A connection without a client certificate is closed after this time, so that strangers cannot occupy the port.
 const MAX_CONNECTION_AGE: Duration = Duration::from_secs(60);
@@ -83,6 +84,7 @@ pub(crate) struct Onboarding {
     /// The enrolment and its waiting connections, until it is started. It is `None` if enrolment is turned off.
     enrolment: Mutex<Option<(Enrolment, mpsc::Receiver<Connection>)>>,
     cluster_certificates: ClusterCertificates,
+    clusters: Clusters,
     tasks: Tasks,
 }
 
@@ -104,6 +106,7 @@ impl Onboarding {
         registration: Option<Arc<Registration>>,
         enrolment: Option<Enrolment>,
         cluster_certificates: ClusterCertificates,
+        clusters: Clusters,
         tasks: Tasks,
     ) -> (Self, OnboardingServices) {
         let mut services = OnboardingServices { registration: registration.clone(), ..Default::default() };
@@ -114,7 +117,10 @@ impl Onboarding {
             services.joining = Some(sender);
             waiting = Some((enrolment, connections));
         }
-        (Self { registration, enrolment: Mutex::new(waiting), cluster_certificates, tasks }, services)
+        (
+            Self { registration, enrolment: Mutex::new(waiting), cluster_certificates, clusters, tasks },
+            services,
+        )
     }
 
     /// Returns where the credentials of new cluster Secrets come from, or `None` if this principal writes no such Secrets.
@@ -143,7 +149,7 @@ impl Component for Onboarding {
             self.tasks.spawn(enrolment.serve(connections, cancel.clone()));
         }
         if let Some(source) = self.credential_source(authority.as_ref()) {
-            self.tasks.spawn(DeclaredClusters::new(source).run(cancel.clone()));
+            self.tasks.spawn(DeclaredClusters::new(source, self.clusters.clone()).run(cancel.clone()));
         }
         self.cluster_certificates.clone().run(authority, cancel).await;
     }

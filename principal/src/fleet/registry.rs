@@ -407,7 +407,8 @@ impl AgentRegistry {
                 self.change(|state| state.set_shard(&old, new.as_deref(), is_connected));
                 // `agent delete` changes only the entry of an agent that has no Secret.
                 for (agent, entry) in new.iter().flat_map(|new| new.iter()) {
-                    if old.get(agent).is_some_and(|old| old != entry) {
+                    let Some(old) = old.get(agent) else { continue };
+                    if old != entry && (!old.registered || self.agents.is_removed(agent)) {
                         self.note_if_leaving(agent);
                     }
                 }

@@ -14,10 +14,12 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
+use kube::ResourceExt as _;
 use parking_lot::RwLock;
 use serde_json::{Value, json};
 use tiphys_admin::agent_registry::SecretIdentity;
 use tiphys_core::process::options;
+use tiphys_kube::cluster_secret;
 use tiphys_kube::reflector::Change;
 use tiphys_model::AgentName;
 use tiphys_model::argocd::{self, IN_CLUSTER, IN_CLUSTER_SERVER, label};
@@ -132,6 +134,15 @@ impl ClusterTable {
         own.map(|(_, secret)| secret)
     }
 
+    /// Returns the agents whose destinations a Secret can affect: the one that it names, and those that have its name or URL.
+    fn affected_by(&self, secret: &ClusterSecret) -> Vec<AgentName> {
+        let namesakes = secret.name().into_iter().flat_map(|name| self.find(name, ClusterSecret::name));
+        let same_url =
+            secret.server().into_iter().flat_map(|server| self.find(server, ClusterSecret::server));
+        let agents = namesakes.chain(same_url).filter_map(|other| other.key.agent.clone());
+        agents.chain(secret.key.agent.clone()).filter(|agent| self.chosen.contains_key(agent)).collect()
+    }
+
     fn is_ignored(&self, secret: &ClusterSecret) -> bool {
         let Some(agent) = &secret.key.agent else { return false };
         self.chosen.get(agent).is_none_or(|chosen| chosen.key != secret.key)
@@ -141,7 +152,8 @@ impl ClusterTable {
     fn why_ignored(&self, secret: &ClusterSecret) -> Option<String> {
         let agent = secret.key.agent.as_ref()?;
         let chosen = self.chosen.get(agent).map(Arc::as_ref);
-        self.is_ignored(secret).then(|| choice::why_ignored(agent, secret, chosen))
+        self.is_ignored(secret)
+            .then(|| choice::why_ignored(agent, secret, chosen, self.remembered.get(agent)))
     }
 
     /// Returns where a destination leads that only an ignored Secret has, or `None` if that is as if the Secret did not exist.
@@ -243,9 +255,37 @@ impl Clusters {
         known.secrets.values().filter_map(describe).collect()
     }
 
-    /// Returns the message of [`Self::ignored`] for one Secret, or `None` if it is not ignored.
-    pub(crate) fn why_ignored(&self, secret: &ClusterSecret) -> Option<String> {
-        self.0.read().why_ignored(secret)
+    /// Returns the message of [`Self::ignored`] for the Secret `name`, or `None` if that is unknown or counts for the agent.
+    pub fn why_ignored(&self, agent: &AgentName, name: &str) -> Option<String> {
+        let known = self.0.read();
+        known.why_ignored(
+            known.secrets.get(&SecretKey { agent: Some(agent.clone()), secret: name.to_owned() })?,
+        )
+    }
+
+    /// Returns true if a Secret names an agent, and is known not to count for it.
+    pub fn ignores(&self, secret: &Secret) -> bool {
+        cluster_secret::agent(secret)
+            .is_some_and(|agent| self.why_ignored(&agent, &secret.name_any()).is_some())
+    }
+
+    /// Returns the names of the Secret that counts for an agent, and of those that would count without it.
+    pub fn own_secrets(&self, agent: &AgentName) -> Vec<String> {
+        let known = self.0.read();
+        let Some(chosen) = known.chosen.get(agent).map(|secret| secret.identity()) else { return Vec::new() };
+        let own = known.naming(agent).filter(|secret| choice::may_count(agent, secret, Some(&chosen)));
+        own.map(|secret| secret.key.secret.clone()).collect()
+    }
+
+    /// Returns the Secret that a person can approve for an agent which has only ignored ones.
+    pub fn approvable_secret(&self, agent: &AgentName) -> Option<SecretIdentity> {
+        let known = self.0.read();
+        if known.chosen.contains_key(agent) {
+            return None;
+        }
+        let approvable =
+            known.naming(agent).filter(|secret| choice::is_approvable(secret, known.remembered.get(agent)));
+        choice::choose(agent, approvable, None).map(|secret| secret.identity())
     }
 
     /// Returns the destinations that Argo CD adds to an AppProject for the agents' clusters whose Secrets name it
@@ -389,13 +429,17 @@ impl Clusters {
         !self.0.read().is_unread
     }
 
-    /// Applies a batch of changed Secrets atomically. Returns the agents whose clusters have changed in more than their labels.
+    /// Applies a batch of changed Secrets atomically. Returns the agents whose clusters or destinations may have changed in more
+    /// than labels.
     pub(crate) fn apply(&self, changes: &[Change<Arc<ClusterSecret>>]) -> BTreeSet<AgentName> {
         let mut known = self.0.write();
         let mut named = BTreeSet::new();
         for Change { old, new, .. } in changes {
             if !have_same_names(old.as_ref(), new.as_ref()) {
                 known.revision += 1;
+                let affected: Vec<_> =
+                    old.iter().chain(new).flat_map(|secret| known.affected_by(secret)).collect();
+                known.unreported.extend(affected);
             }
             named.extend(old.iter().chain(new).filter_map(|secret| secret.key.agent.clone()));
             if let Some(old) = old {

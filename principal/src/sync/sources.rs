@@ -137,7 +137,7 @@ impl ClusterWatch {
         if change.old != change.new
             && let Some(secret) = &change.new
             && let Some(agent) = &secret.key.agent
-            && let Some(why) = self.inventory.mapping().clusters.why_ignored(secret)
+            && let Some(why) = self.inventory.mapping().clusters.why_ignored(agent, &secret.key.secret)
         {
             tracing::warn!(%agent, why, "a cluster Secret is ignored");
             self.inventory.agents().event_recorder.secret_ignored(agent, &why);

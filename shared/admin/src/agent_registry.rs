@@ -12,7 +12,7 @@ use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tiphys_kube::compare_and_swap;
 use tiphys_model::AgentName;
-use tiphys_model::argocd::label::{RENEW_EXPIRED_FOR, SECRET_TYPE};
+use tiphys_model::argocd::label::{AGENT_NAME, RENEW_EXPIRED_FOR, SECRET_TYPE};
 use tiphys_model::versions::Versions;
 
 pub use crate::earlier_releases::LEGACY_CLUSTERS;
@@ -144,11 +144,20 @@ impl Entry {
         self.refused.take_if(|refusal| refusal.reason != RefusalReason::SecretGone);
     }
 
-    /// Frees the name for another cluster. The entry keeps only what is needed to refuse the former ones.
+    /// Frees the name for another cluster. The entry keeps only what is needed to refuse the former ones, and to go on
+    /// ignoring the Secrets of others.
     pub fn free_name(&mut self) {
-        let Self { replaced, replaced_earlier, succession, refused, .. } = std::mem::take(self);
+        let Self { secret, replaced, replaced_earlier, succession, refused, .. } = std::mem::take(self);
         let refused = refused.filter(|refusal| refusal.reason == RefusalReason::SecretGone);
-        *self = Self { registered: true, replaced, replaced_earlier, succession, refused, ..Self::default() };
+        *self = Self {
+            registered: true,
+            secret,
+            replaced,
+            replaced_earlier,
+            succession,
+            refused,
+            ..Self::default()
+        };
     }
 
     /// Ends the present outage, and keeps it among the past ones. One that overlaps those, or ends before it begins, is not kept:
@@ -285,7 +294,7 @@ impl RefusalReason {
             }
             Self::Removed => format!("it was deleted or blocked: uninstall it, or if that was a mistake, run `tiphys blocklist tls remove --agent {agent}`"),
             Self::SecretGone => format!(
-                "its cluster Secret is gone, or has lost the label {SECRET_TYPE}=cluster: restore that, or run `tiphys agent create {agent}` with its labels; to remove the agent, run `tiphys agent delete {agent}`"
+                "its cluster Secret is gone, is ignored, or lacks the label {SECRET_TYPE}=cluster or {AGENT_NAME}={agent}: correct or restore that, or if there is none, run `tiphys agent create {agent}` with its labels; to remove the agent, run `tiphys agent delete {agent}`"
             ),
             Self::NotRegistered => {
                 format!("it has no cluster Secret, which --require-registration demands: run `tiphys agent create {agent}`")

@@ -1,10 +1,10 @@
 //! `agent approve`: admits an agent that the principal refuses.
 
-use tiphys_admin::agent_registry::{self, Entry, RefusalReason};
+use tiphys_admin::agent_registry::{self, Entry, RefusalReason, SecretIdentity};
 use tiphys_model::AgentName;
 
 use crate::failure::{Failure, OrFail as _, Remedy as _};
-use crate::operator::cluster_secrets::{chosen_secret, find_cluster_secrets};
+use crate::operator::cluster_secrets::{clusters_of, find_cluster_secrets};
 use crate::operator::{Consent, DryRun, Site, blocklist, refusal};
 use crate::output;
 
@@ -21,8 +21,10 @@ pub(super) async fn run(
     let lacks_secret =
         entry.refused.as_ref().is_some_and(|refusal| refusal.reason == RefusalReason::SecretGone);
     let is_removed = blocklist::is_removed(site, name).await;
-    let has_other_secret = entry.secret.is_some() && has_only_ignored_secrets(site, name).await;
-    if lacks_secret || has_other_secret || matches!(is_removed, Ok(true)) {
+    if let Some(secret) = approvable_secret(site, name).await {
+        return approve_secret(site, name, secret, consent, dry_run).await;
+    }
+    if lacks_secret || matches!(is_removed, Ok(true)) {
         return admit_again(site, name, consent, dry_run).await;
     }
     let found = refusal::Approvable::of(&entry);
@@ -36,11 +38,35 @@ pub(super) async fn run(
     refusal::approve(site, name, found, consent, dry_run.dry_run).await
 }
 
-/// Returns true if cluster Secrets name the agent, but none counts. The agent may be offline, and so have no refusal.
-async fn has_only_ignored_secrets(site: &Site, name: &AgentName) -> bool {
+/// Returns the Secret that could count for an agent which has only ignored ones. The agent may be offline, and so have no refusal.
+async fn approvable_secret(site: &Site, name: &AgentName) -> Option<SecretIdentity> {
     // The approval of a cluster needs no permission for Secrets.
-    let Ok(secrets) = find_cluster_secrets(site, name).await else { return false };
-    !secrets.is_empty() && chosen_secret(site, name, &secrets).await.is_none()
+    let secrets = find_cluster_secrets(site, name).await.ok()?;
+    clusters_of(site, &secrets).await.approvable_secret(name)
+}
+
+/// Lets an ignored Secret take the place of the one that the agent has had.
+async fn approve_secret(
+    site: &Site,
+    name: &AgentName,
+    secret: SecretIdentity,
+    consent: Consent,
+    dry_run: DryRun,
+) -> Result<(), Failure> {
+    if dry_run.dry_run {
+        return output::finish(&format!("would make {} the cluster Secret of agent {name}", secret.name));
+    }
+    consent
+        .obtain(&format!(
+            "this sends the Applications for the cluster in Secret {} to agent {name}",
+            secret.name
+        ))
+        .await?;
+    blocklist::admit_name(site, name, dry_run).await?;
+    agent_registry::update(&site.api(), name, |entry| entry.secret = Some(secret.clone()))
+        .await
+        .or_fail("cannot write the registry of agents")?;
+    output::finish(&format!("{} is the cluster Secret of agent {name} now", secret.name))
 }
 
 /// Lets a name connect like one that was never removed, and has never had a cluster Secret.
@@ -55,13 +81,12 @@ async fn admit_again(
     }
     consent
         .obtain(&format!(
-            "this lets any cluster with valid credentials for agent {name} in again, with any cluster Secret that names it"
+            "this lets any cluster with valid credentials for the removed agent {name} in again"
         ))
         .await?;
     blocklist::admit_name(site, name, dry_run).await?;
     let forget_secret = |entry: &mut Entry| {
         entry.registered = false;
-        entry.secret = None;
         entry.refused = None;
     };
     agent_registry::update(&site.api(), name, forget_secret)

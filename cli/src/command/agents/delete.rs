@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::token;
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::agent_states::agents_if_known;
-use crate::operator::cluster_secrets::{find_cluster_secrets, not_registered};
+use crate::operator::cluster_secrets::{clusters_of, find_cluster_secrets, not_registered};
 use crate::operator::scrape::Sample;
 use crate::operator::standby::check_role;
 use crate::operator::{ApiClient, Consent, DryRun, Site, blocklist, write};
@@ -46,7 +46,7 @@ pub(crate) struct Delete {
 }
 
 /// Removes an agent: deletes its unused join tokens, blocks its name and certificates, waits until it is disconnected, and then
-/// deletes its cluster Secrets.
+/// deletes its cluster Secret.
 ///
 /// An agent that has not joined yet only loses its tokens, without a prompt. A dry run makes the checks, and neither prompts
 /// nor waits.
@@ -57,7 +57,7 @@ pub(super) async fn run(site: &Site, options: Delete) -> Result<(), Failure> {
         output::say(&format!("warning: unused join tokens stay valid: {}", failure.what()));
         Vec::new()
     });
-    let secrets = find_cluster_secrets(site, &name).await?;
+    let secrets = own_secrets(site, &name).await?;
     if secrets.is_empty() && !is_in_registry(site, &name).await? {
         if tokens.is_empty() {
             return Err(not_registered(site, &name));
@@ -109,6 +109,23 @@ pub(super) async fn run(site: &Site, options: Delete) -> Result<(), Failure> {
          at all clusters: its catalog's exports, if it has any, until you delete the ConfigMap tiphys-catalog/exports.{name} at \
          the control plane"
     ))
+}
+
+/// Returns the agent's cluster Secret, and those that would take its place. Others that name the agent may be somebody else's, and
+/// only cause a warning.
+async fn own_secrets(site: &Site, agent: &AgentName) -> Result<Vec<Secret>, Failure> {
+    let secrets = find_cluster_secrets(site, agent).await?;
+    let mut names = clusters_of(site, &secrets).await.own_secrets(agent);
+    names.push(cluster_secret::name(agent));
+    let (own, others): (Vec<_>, Vec<_>) =
+        secrets.into_iter().partition(|secret| names.contains(&secret.name_any()));
+    for other in others {
+        output::say(&format!(
+            "warning: Secret {} names agent {agent} but is ignored, and stays",
+            other.name_any()
+        ));
+    }
+    Ok(own)
 }
 
 /// Refuses to delete a Secret with which Argo CD reaches the cluster directly. The cluster's own credentials may exist

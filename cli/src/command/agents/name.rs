@@ -6,7 +6,7 @@ use tiphys_model::AgentName;
 
 use crate::failure::Failure;
 use crate::operator::Site;
-use crate::operator::cluster_secrets::{chosen_secret, cluster_secrets};
+use crate::operator::cluster_secrets::{cluster_secrets, clusters_of};
 
 /// Returns the name of the agent's cluster Secret, or `None` if it has none.
 ///
@@ -16,15 +16,18 @@ use crate::operator::cluster_secrets::{chosen_secret, cluster_secrets};
 pub(super) async fn own_secret(site: &Site, name: &AgentName) -> Result<Option<String>, Failure> {
     let mut own = None;
     let secrets = cluster_secrets(site, name).await?;
-    let chosen = chosen_secret(site, name, &secrets).await;
+    let clusters = clusters_of(site, &secrets).await;
+    let chosen = clusters.secret_name(name);
     for secret in secrets {
         let found = secret.name_any();
-        let names_agent = cluster_secret::agent(&secret).as_ref() == Some(name);
-        let belongs_to_agent = chosen.as_ref() == Some(&found);
-        // A Secret that the principal ignores is in the way only if the agent's own would need its name.
-        if names_agent && !belongs_to_agent && (chosen.is_some() || found != cluster_secret::name(name)) {
+        if let Some(why) = clusters.why_ignored(name, &found) {
+            // Such a Secret is in the way only if the agent's own would need its name.
+            if chosen.is_none() && found == cluster_secret::name(name) {
+                return Err(Failure::new(why));
+            }
             continue;
         }
+        let belongs_to_agent = chosen.as_ref() == Some(&found);
         let cluster_name = secret.data.as_ref().and_then(|data| data.get("name"));
         let has_name = cluster_name.is_some_and(|bytes| bytes.0 == name.as_str().as_bytes());
         if (belongs_to_agent || has_name) && cluster_secret::is_direct(&secret, name) {

@@ -49,7 +49,7 @@ pub(in crate::api) struct Fleet {
     has_site: bool,
     /// The newest runs of remote commands. The list is empty except on the port of the web page.
     runs: Vec<View>,
-    /// The recent errors of the principal and its agents, newest first.
+    /// The recent errors of the principal and its agents, newest first, and then the ignored cluster Secrets.
     problems: Vec<RecentError>,
     history: Samples,
 }
@@ -188,13 +188,12 @@ pub(super) fn snapshot(parts: &Parts, controller: &PauseController, page: &Page,
     }
 }
 
-/// Returns the recent errors. An ignored cluster Secret is among the newest for as long as it exists.
+/// Returns the recent errors. The ignored cluster Secrets follow them, so that they hide no other error of an agent.
 fn problems(principal: &Principal) -> Vec<RecentError> {
-    let mut problems = Vec::new();
+    let mut problems = principal.agents.recent_errors.recent();
     for (agent, why) in principal.applications.mapping.clusters.ignored() {
         problems.push(RecentError { needs_action: true, ..RecentError::new(Some(&agent), &why) });
     }
-    problems.extend(principal.agents.recent_errors.recent());
     problems
 }
 

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::authority::Authority;
 use super::join::ClusterSecretError;
 use super::registration::Registration;
+use crate::routing::clusters::Clusters;
 
 /// The delay before a Secret is tried again. It doubles with each failure in a row.
 const DELAY: Duration = Duration::from_secs(1);
@@ -35,17 +36,18 @@ pub(super) enum CredentialSource {
 pub(super) struct DeclaredClusters {
     secrets: Api<Secret>,
     source: CredentialSource,
+    clusters: Clusters,
     /// The names of the Secrets that await credentials.
     waiting: WorkQueue<String, ()>,
 }
 
 impl DeclaredClusters {
-    pub(super) fn new(source: CredentialSource) -> Self {
+    pub(super) fn new(source: CredentialSource, clusters: Clusters) -> Self {
         let secrets = match &source {
             CredentialSource::Authority(authority) => authority.config.reader.secrets(),
             CredentialSource::Registration(registration) => registration.config.reader.secrets(),
         };
-        Self { secrets, source, waiting: WorkQueue::default() }
+        Self { secrets, source, clusters, waiting: WorkQueue::default() }
     }
 
     /// Completes Secrets until `cancel`.
@@ -53,7 +55,7 @@ impl DeclaredClusters {
         let this = &self;
         let work = |secret: String, ()| async move {
             match this.complete(&secret).await {
-                Ok(()) => Progress::Done,
+                Ok(progress) => progress,
                 Err(ClusterSecretError::Write(error)) if is_conflict(&error) => Progress::Early,
                 Err(error) => {
                     tracing::warn!(secret, %error, "cannot add credentials to a cluster Secret; retrying");
@@ -82,9 +84,13 @@ impl DeclaredClusters {
 
     /// Reads a cluster Secret again and, if it still awaits credentials, adds the entries that it lacks. Those that
     /// users have written stay, so that the tool which applies the Secret sees no drift.
-    async fn complete(&self, name: &str) -> Result<(), ClusterSecretError> {
-        let Some(mut secret) = self.secrets.get_opt(name).await? else { return Ok(()) };
-        let Some(agent) = cluster_secret::awaits_credentials(&secret) else { return Ok(()) };
+    async fn complete(&self, name: &str) -> Result<Progress, ClusterSecretError> {
+        let Some(mut secret) = self.secrets.get_opt(name).await? else { return Ok(Progress::Done) };
+        let Some(agent) = cluster_secret::awaits_credentials(&secret) else { return Ok(Progress::Done) };
+        // An ignored Secret may count later, when the one that it is to replace has been pruned.
+        if self.clusters.secret_name(&agent).as_deref() != Some(name) {
+            return Ok(Progress::Failed);
+        }
 
         let whole = self.whole_secret(&agent).await?;
         let data = secret.data.get_or_insert_default();
@@ -93,7 +99,7 @@ impl DeclaredClusters {
         }
         self.secrets.replace(name, &PostParams::default(), &secret).await?;
         tracing::info!(%agent, secret = name, "credentials added to the cluster Secret");
-        Ok(())
+        Ok(Progress::Done)
     }
 
     /// Builds the cluster Secret that the principal would create for the agent.

@@ -74,6 +74,7 @@ impl ClusterSecret {
             && self.project == other.project
             && self.namespaces == other.namespaces
             && self.created == other.created
+            && self.is_direct == other.is_direct
     }
 
     pub(super) fn name(&self) -> Option<&str> {

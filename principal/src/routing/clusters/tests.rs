@@ -117,13 +117,16 @@ proptest! {
         let first = labelled(own, 100, ["Edge", PROXY, project]);
         let clusters = connected_with(&first);
         let names = clusters.names(&edge());
-        prop_assert!(change(&clusters, None, Some(&intruder)).is_empty());
+        change(&clusters, None, Some(&intruder));
+        prop_assert_eq!(&clusters.names(&edge()), &names);
+        prop_assert_eq!(clusters.own_secrets(&edge()), [own]);
         prop_assert_eq!(clusters.ignored().len(), 1);
         prop_assert_eq!(clusters.resolve(&json!({"name": "Edge"})), Destination::Agent(edge()));
         prop_assert_ne!(clusters.resolve(&json!({"name": "ours"})), Destination::Agent(edge()));
 
         change(&clusters, Some(&first), None);
         prop_assert!(!clusters.has(&edge()));
+        prop_assert_eq!(clusters.approvable_secret(&edge()), None);
         change(&clusters, None, Some(&labelled("restored", 300, ["Edge", PROXY, project])));
         prop_assert_eq!(clusters.names(&edge()), names);
         prop_assert_eq!(&clusters.labels(&edge())["of"], "restored");
@@ -143,14 +146,16 @@ fn second_secret_counts_only_while_the_first_is_gone() {
     let first = labelled("moved", 100, ["Edge", "https://edge", ""]);
     for (second, may_count) in [
         (labelled("cluster-edge", 0, ["edge", PROXY, "shop"]), true),
-        (labelled("alias", 0, ["alias", PROXY, ""]), true),
+        (labelled("declared", 0, ["edge", PROXY, ""]), true),
+        (labelled("alias", 0, ["alias", PROXY, ""]), false),
         (labelled("renamed", 0, ["Edge", "https://edge/", ""]), true),
         (labelled("copy", 0, ["office", "https://office", ""]), false),
         (labelled("copy", 0, ["edge-2", "https://proxy:9090?agentName=edge-2", ""]), false),
     ] {
         let name = second.metadata.name.clone();
         let clusters = connected_with(&first);
-        assert!(change(&clusters, None, Some(&second)).is_empty(), "{name:?}");
+        change(&clusters, None, Some(&second));
+        assert_eq!(clusters.secret_name(&edge()).unwrap(), "moved", "{name:?}");
         change(&clusters, Some(&first), None);
         assert_eq!(clusters.has(&edge()), may_count, "{name:?}");
         change(&clusters, None, Some(&first));
@@ -177,14 +182,30 @@ fn ignored_secret_leads_nowhere_unless_it_is_direct() {
 }
 
 #[test]
-fn forgotten_secret_lets_another_one_count() {
+fn approved_secret_replaces_the_remembered_one() {
     let first = labelled("moved", 0, ["Edge", "https://edge", ""]);
     let clusters = connected_with(&first);
     change(&clusters, Some(&first), Some(&labelled("new", 1, ["Edge", "https://new", ""])));
     assert!(clusters.ignored()[0].1.contains("tiphys agent approve edge"));
-    clusters.remember(&edge(), None);
+    clusters.remember(&edge(), clusters.approvable_secret(&edge()).as_ref());
     assert_eq!(clusters.apply(&[]), [edge()].into());
     assert!(clusters.has(&edge()));
+}
+
+#[test]
+fn usual_name_takes_an_agent_back_from_a_team() {
+    let clusters = connected_with(&labelled("ours-1234", 0, ["ours", "https://ours", "team"]));
+    change(&clusters, None, Some(&labelled("cluster-edge", 1, ["edge", PROXY, ""])));
+    assert_eq!(clusters.secret_name(&edge()).unwrap(), "cluster-edge");
+}
+
+#[test]
+fn namesake_without_agent_concerns_the_agent() {
+    let clusters = connected_with(&labelled("cluster-edge", 0, ["edge", PROXY, ""]));
+    let mut namesake = labelled("ours-1234", 1, ["edge", "https://ours", "team"]);
+    namesake.labels_mut().remove(label::AGENT_NAME);
+    assert_eq!(change(&clusters, None, Some(&namesake)), [edge()].into());
+    assert_eq!(change(&clusters, Some(&namesake), None), [edge()].into());
 }
 
 #[test]

@@ -165,3 +165,20 @@ async fn secret_of_another_name_stays_the_only_one() {
     join_as(&stage, "edge-1", "edge-1").await.unwrap();
     assert_eq!(secrets(&stage).get_opt("cluster-edge-1").await.unwrap(), None);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ignored_secret_gets_credentials_once_it_counts() {
+    let stage = Stage::start(&[]).await;
+    declare_cluster(&stage, "edge-1").await;
+    until_complete(&stage, "edge-1").await;
+    let server = json!({"server": "https://argocd-agent-resource-proxy:9090?agentName=edge-1"});
+    create_secret(&stage, "cluster-copy", json!({label::SECRET_TYPE: "cluster"}), server).await;
+    // The Secrets are handled in their order.
+    declare_cluster(&stage, "edge-2").await;
+    until_complete(&stage, "edge-2").await;
+    assert!(Cluster::read(&secrets(&stage).get("cluster-copy").await.unwrap()).is_err());
+
+    secrets(&stage).delete("cluster-edge-1", &DeleteParams::default()).await.unwrap();
+    until_complete(&stage, "copy").await;
+    stage.end().await;
+}

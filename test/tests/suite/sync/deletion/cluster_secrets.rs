@@ -139,6 +139,16 @@ async fn restored_secret_loses_neither_deletion_nor_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn secret_with_another_url_loses_no_deletion() {
+    let stage = with_pending_deletion(true).await;
+    let moved = Patch::Merge(json!({"stringData": {"server": "https://other-proxy?agentName=team-edge"}}));
+    secrets(&stage).patch(USUAL, &PatchParams::default(), &moved).await.unwrap();
+    until_condition(&stage, "the deletion waits").await;
+    merge(&stage.originals(), NAME, json!({"spec": {"destination": {"name": AGENT, "server": null}}})).await;
+    assert_deletion_arrives(stage).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deletion_without_secret_outlasts_no_return() {
     for by_destination in [false, true] {
         let mut stage = registered(by_destination).await;
@@ -208,6 +218,8 @@ async fn secret_of_a_team_gives_nothing_even_if_older() {
     })
     .await;
     assert!(reported["what"].to_string().contains("cluster-ours-1234 is ignored"), "{reported}");
+    let listed = ask(&stage.fleet, "GET", "/api/agents", "").await.json();
+    assert_eq!(listed.as_array().map(Vec::len), Some(1), "{listed}");
     let mut intruder = application_with("intruder", &[CASCADE]);
     intruder.data["spec"]["project"] = json!("team");
     intruder.data["spec"]["destination"]["name"] = json!("ours");
