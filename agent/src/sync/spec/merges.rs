@@ -178,7 +178,8 @@ impl Merges {
         let existing = self.reconciler.stores.of(key.kind).get(key);
         let is_needed = existing.is_some_and(|existing| self.needs_merge(key.kind, &existing, &wanted));
         let hold = self.holds.get(key.kind, &wanted);
-        self.problems.set(&key.name, hold.filter(|_| is_needed).map(|hold| problem(key, hold)));
+        let shown = if is_needed { hold.map(|hold| problem(key, hold)) } else { None };
+        self.problems.set(&key.name, shown);
         match hold {
             Some(Hold::OtherOwner { until }) => Some(until),
             Some(Hold::NoSecretKey) => None,
