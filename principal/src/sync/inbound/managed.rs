@@ -13,6 +13,7 @@ use tiphys_sync::session::topic::Outcome;
 
 use crate::sync::SyncTopic;
 use crate::sync::status::apply;
+use crate::sync::status::destinations::SecretGap;
 use crate::sync::status::writer::Incoming;
 
 impl SyncTopic {
@@ -53,7 +54,12 @@ impl SyncTopic {
         let key = inventory.key_of(&self.agent, Kind::Application, incoming.namespace(), name);
 
         let may_write = match inventory.application_store().get(&key) {
-            Some(original) => inventory.mapping().takes_status_from(&original, agent),
+            // A deletion that was on its way when the cluster Secret changed still arrives, and its end has to be heard.
+            Some(original) => {
+                inventory.mapping().takes_status_from(&original, agent)
+                    || self.sync.outbound.destinations.secret_gap(&original)
+                        == Some(SecretGap::Waits(agent.clone()))
+            }
             None => !inventory.mapping().by_destination,
         };
         // The answer is the same as for a missing Application, so that an agent learns nothing about those of others.

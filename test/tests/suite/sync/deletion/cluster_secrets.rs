@@ -140,12 +140,21 @@ async fn restored_secret_loses_neither_deletion_nor_name() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn secret_with_another_url_loses_no_deletion() {
-    let stage = with_pending_deletion(true).await;
-    let moved = Patch::Merge(json!({"stringData": {"server": "https://other-proxy?agentName=team-edge"}}));
-    secrets(&stage).patch(USUAL, &PatchParams::default(), &moved).await.unwrap();
-    until_condition(&stage, "the deletion waits").await;
-    merge(&stage.originals(), NAME, json!({"spec": {"destination": {"name": AGENT, "server": null}}})).await;
-    assert_deletion_arrives(stage).await;
+    for is_restarted in [false, true] {
+        let mut stage = with_pending_deletion(true).await;
+        let moved =
+            Patch::Merge(json!({"stringData": {"server": "https://other-proxy?agentName=team-edge"}}));
+        secrets(&stage).patch(USUAL, &PatchParams::default(), &moved).await.unwrap();
+        until_condition(&stage, "the deletion waits").await;
+        // Without the outbox of the first principal, the deletion needs a destination.
+        if is_restarted {
+            stage.fleet.kill_principal();
+            stage.fleet.start_principal().await;
+            let by_name = json!({"spec": {"destination": {"name": AGENT, "server": null}}});
+            merge(&stage.originals(), NAME, by_name).await;
+        }
+        assert_deletion_arrives(stage).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
