@@ -47,15 +47,22 @@ pub(crate) async fn find_cluster_secrets(site: &Site, agent: &AgentName) -> Resu
 
 /// Returns the clusters in `secrets`, with the Secret for each agent that the principal chooses.
 pub(crate) async fn clusters_of(site: &Site, secrets: &[Secret]) -> Clusters {
-    let clusters = Clusters::from_secrets(secrets);
     let agents = secrets.iter().filter_map(cluster_secret::agent);
     let shards: BTreeSet<String> = agents.map(|agent| agent_registry::shard_of(&agent)).collect();
     let maps = site.api::<ConfigMap>();
     // For a user who may not read the registry, the choice is that for agents which have never connected.
-    for shard in join_all(shards.iter().map(|name| maps.get(name))).await.iter().flatten() {
-        for (agent, entry) in agent_registry::entries(shard) {
-            clusters.remember(&agent, entry.secret.as_ref());
-        }
+    let read = join_all(shards.iter().map(|name| maps.get(name))).await;
+    clusters_with_registry(secrets, read.iter().flatten())
+}
+
+/// Does the same as [`clusters_of`] with ConfigMaps of the registry that have been read already.
+pub(crate) fn clusters_with_registry<'a>(
+    secrets: impl IntoIterator<Item = &'a Secret>,
+    shards: impl Iterator<Item = &'a ConfigMap>,
+) -> Clusters {
+    let clusters = Clusters::from_secrets(secrets);
+    for (agent, entry) in shards.flat_map(agent_registry::entries) {
+        clusters.remember(&agent, entry.secret.as_ref());
     }
     clusters
 }

@@ -18,6 +18,7 @@ use tiphys_model::{AgentName, Object};
 use tiphys_principal::routing::{Clusters, Mapping};
 
 use crate::operator::argocd::{self, Component};
+use crate::operator::cluster_secrets::clusters_with_registry;
 use crate::operator::installation::Installation;
 use crate::operator::machine::is_machine;
 use crate::operator::probes::Probe;
@@ -276,12 +277,9 @@ impl ControlPlane {
 
     /// Returns Argo CD's clusters, with the Secret for each agent that the principal chooses.
     pub(super) fn clusters(&self) -> Clusters {
-        let clusters = Clusters::from_secrets(self.facts.secrets.iter().flatten().map(|(_, secret)| secret));
+        let secrets = self.facts.secrets.iter().flatten().map(|(_, secret)| secret);
         let shards = agent_registry::shards().filter_map(|name| self.facts.config_maps.as_ref()?.get(&name));
-        for (agent, entry) in shards.flat_map(agent_registry::entries) {
-            clusters.remember(&agent, entry.secret.as_ref());
-        }
-        clusters
+        clusters_with_registry(secrets, shards)
     }
 
     /// Returns true if the CA's Secret has a key, so that the principal can sign certificates for agents that join. It is also
