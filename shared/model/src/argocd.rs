@@ -178,6 +178,8 @@ pub mod label {
     pub const RENEW: &str = "tiphys.io/renew";
     /// On a cluster Secret, this duration says for how long after its expiry the agent's certificate may still be renewed.
     pub const RENEW_EXPIRED_FOR: &str = "tiphys.io/renew-expired-for";
+    /// On a cluster Secret, the value `control-plane` has the control plane render the manifests of that cluster.
+    pub const RENDERING: &str = "tiphys.io/rendering";
     /// Names the Application that a resource belongs to, if Argo CD tracks resources by label.
     pub const INSTANCE: &str = "app.kubernetes.io/instance";
     /// The tracking label that Argo CD's manual recommends as the alternative to [`INSTANCE`].
