@@ -8,7 +8,7 @@ SHELL := bash
 .PHONY: conformance manifest-check catalog-clients quick-start journeys rollout-with-pods short-histories small-fleet on-nodes first-cluster direct-clusters
 .PHONY: build-distributed docker-up run-distributed coverage
 .PHONY: nightly simulate mutants chaos long-journeys nightly-images gitops upgrades fuzz rules without-kafka providers spire advisories
-.PHONY: cert-manager cert-manager-controllers previous-release histories
+.PHONY: cert-manager cert-manager-controllers previous-release histories agent-chart same-as-direct footprint
 
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
 # Of the programs in the image.
@@ -106,11 +106,11 @@ rustdoc:
 	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --keep-going --no-deps
 
 generate: ## Updates the pages and manifests that are made from the code
-	TIPHYS_WRITE_DOCS=1 cargo test --workspace --lib -- reference::manifests
+	TIPHYS_WRITE_DOCS=1 cargo test --workspace --lib -- reference::manifests reference::argocd_settings
 	hack/manifests.sh write
 	TIPHYS_WRITE_DOCS=1 cargo test --workspace --lib reference
 
-api-servers: conformance manifest-check catalog-clients quick-start ## Conformance, RBAC, manifests and Consul's clients on real kube-apiservers
+api-servers: conformance manifest-check agent-chart catalog-clients quick-start ## Conformance, RBAC, manifests and Consul's clients on real kube-apiservers
 
 conformance: build
 	$(kube) --clusters 3 --crds manifests/crds -- $(cargo-test) --test real -- --skip on_nodes:: --skip brokers::
@@ -118,6 +118,10 @@ conformance: build
 manifest-check: build
 	hack/packages.sh jq
 	$(kube) --crds manifests/crds -- hack/manifests.sh check
+
+agent-chart:
+	hack/packages.sh jq
+	$(kube) --namespaces '' -- hack/agent-chart.sh
 
 catalog-clients: build
 	hack/catalog.sh $(bin)

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Renders and checks the manifests. The charts are written by hand; the kustomize bases are rendered from them.
 #
-#   hack/manifests.sh write    renders manifests/kustomize from the charts, with each folder's values.yaml
+#   hack/manifests.sh write    renders manifests/kustomize from the charts, with each folder's values.yaml, and copies
+#                              manifests/crds into the agent's chart
 #   hack/manifests.sh check    checks that the rendered files are up to date, that the charts refuse wrong values, that
 #                              Tiphys and Argo CD reach each other, and that the API server of $KUBECONFIG accepts all
 #                              objects, with restricted pods
@@ -53,13 +54,24 @@ rendered() { # FOLDER: the file's name
 
 folders() { find manifests/kustomize -name values.yaml -printf '%h\n' | sort; }
 
+# A chart cannot read files outside its directory. It installs no ApplicationSet controller, and so not that CRD.
+copied_crds=(applications.yaml appprojects.yaml)
+copy_crd() { # FILE
+  echo "# Copied from manifests/crds: hack/manifests.sh write"
+  cat "manifests/crds/$1"
+}
+
 write() {
-  local folder
+  local folder file
+  for file in "${copied_crds[@]}"; do copy_crd "$file" >"$charts/tiphys-agent/files/crds/$file"; done
   for folder in $(folders); do render "$folder" "$folder/$(rendered "$folder")"; done
 }
 
 check_rendered() {
   local folder file
+  for file in "${copied_crds[@]}"; do
+    copy_crd "$file" | diff -u "$charts/tiphys-agent/files/crds/$file" - >&2 || fail "the chart's $file is out of date: run hack/manifests.sh write"
+  done
   for folder in $(folders); do
     file=$folder/$(rendered "$folder")
     render "$folder" "$scratch/rendered.yaml"
@@ -135,10 +147,11 @@ check_reused_values() { # CHART
   local old=$scratch/old-$1 values
   cp -r "$charts/$1" "$old"
   sed -i -E '/^(host|argocd|catalog|bus|kafka|join|updateStrategy|ingress|tlsRoute|prometheusRule):/,/^$/d; /^  argocd(Redis|RepoServer):/d' "$old/values.yaml"
-  for values in "$charts/$1"/ci/{all,catalog}.yaml; do
+  for values in "$charts/$1"/ci/{all.yaml,catalog.yaml,argocd*.yaml}; do
+    [ -e "$values" ] || continue
     helm template tiphys "$charts/$1" --values "$values" >"$scratch/new.yaml"
     helm template tiphys "$old" --values "$values" | diff "$scratch/new.yaml" - >&2 ||
-      fail "$1 with $values needs the defaults of catalog or a broker"
+      fail "$1 with $values needs the defaults of a newer section"
   done
 }
 
@@ -193,6 +206,16 @@ check_network() {
     "deny "{stranger,outside,argocd-server}" argocd-agent-agent-repo-server:8081" |
     reach "$scratch/without-git.yaml" "$theirs/install.yaml" manifests/network/argocd-repo-server.yaml
 
+  # The Argo CD of the agent's chart, with each choice of rendering.
+  for ours in argocd argocd-without-git; do
+    helm template tiphys "$charts/tiphys-agent" --values "$charts/tiphys-agent/ci/$ours.yaml" >"$scratch/$ours.yaml"
+    agent_connections argocd-agent-agent "$(default redis-addr)" | reach "$scratch/$ours.yaml"
+  done
+  printf '%s\n' "allow argocd-application-controller argocd-repo-server:8081" \
+    "deny "{stranger,outside,argocd-agent-agent}" argocd-repo-server:8081" "deny stranger argocd-metrics:8082" | reach "$scratch/argocd.yaml"
+  printf '%s\n' "allow argocd-application-controller argocd-agent-agent-repo-server:8081" \
+    "deny "{stranger,argocd-redis}" argocd-agent-agent-repo-server:8081" | reach "$scratch/argocd-without-git.yaml"
+
   # The operator's pods have only the label with their name, like those of the manifests, but it begins with that of the instance.
   sed -E 's/(name: )argocd-/\1openshift-gitops-/' "$theirs/install.yaml" >"$scratch/operator.yaml"
   helm template tiphys "$charts/tiphys-principal" --values "$charts/tiphys-principal/ci/openshift.yaml" \
@@ -208,8 +231,8 @@ check_objects() { # NAME FILE
   local said pod pods
   said=$(kubectl apply --dry-run=server --validate=strict -f "$2" 2>&1 >"$scratch/applied.txt") || fail "$1: $said"
   [ -z "$said" ] || fail "$1: $said"
-  pods=$(kubectl apply --dry-run=server -f "$2" --selector app.kubernetes.io/part-of=argocd-agent -o \
-    jsonpath='{range .items[?(@.kind=="Deployment")]}{.spec.template.spec}{"\n"}{end}')
+  pods=$(kubectl apply --dry-run=server -f "$2" --selector 'app.kubernetes.io/part-of in (argocd-agent, argocd)' -o json |
+    jq --compact-output '.items[] | select(.kind == "Deployment" or .kind == "StatefulSet").spec.template.spec')
   [ -n "$pods" ] || fail "$1 has no Deployment"
   while read -r pod; do
     said=$(pod "$pod" 2>&1 >"$scratch/applied.txt") || fail "the pod of $1: $said"
@@ -276,7 +299,7 @@ check() {
     check_objects "$folder" "$scratch/built.yaml"
   done
   for folder in manifests/{admission,network,kustomize/components/principal-runs/roles.yaml} docs/examples/{catalog,fleet,operators} \
-    docs/examples/platform/{project,agent,argocd-core}.yaml; do
+    docs/examples/platform/{project,agent}.yaml; do
     said=$(kubectl apply --dry-run=server --validate=strict -f "$folder" 2>&1 >"$scratch/applied.txt") || fail "$folder: $said"
     [ -z "$said" ] || fail "$folder: $said"
   done

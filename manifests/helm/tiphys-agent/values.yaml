@@ -16,12 +16,104 @@ image:
 # Image pull Secrets, in addition to a parent chart's global.imagePullSecrets.
 imagePullSecrets: []
 
-# The Argo CD in this namespace. The defaults fit its manifests, and its Helm chart with any release name.
+# The Argo CD in this namespace. `tiphys agent add`, `agent values` and `agent upgrade` fill these values in from the control plane.
 argocd:
-  # Prefix of the label app.kubernetes.io/name on its pods: the name of the operator's ArgoCD resource, or the chart's nameOverride.
+  # Installs Argo CD's application controller, Redis and repo-server. auto: unless the namespace has another controller. An
+  # Application cannot look for one, so it needs true or false.
+  install: false
+  # Creates those CRDs of Argo CD that the cluster lacks, and never changes or deletes one. auto: except with plain
+  # `helm template`, which cannot tell what is missing.
+  crds: auto
+  # Where manifests are rendered: cluster, or control-plane, see docs/src/without-git.md. Default: on the cluster, unless params
+  # has agent.repo-server-port.
+  rendering: ""
+  # Image of Argo CD, with its registry and its tag or digest. It is required to install Argo CD.
+  image: ""
+  # Replaces the registry in argocd.image and argocd.redis.image, for a cluster with its own mirror.
+  registry: ""
+  # Names of image pull Secrets for Argo CD's pods, in addition to the agent's.
+  imagePullSecrets: []
+  # Entries of argocd-cm, each as {name, value}. Leave out those that a managed agent gets from the control plane.
+  cm: []
+  # Entries of argocd-cmd-params-cm, each as {name, value}. For a key that is newer than this chart, add `variable` with the name of
+  # the environment variable that it sets.
+  params: []
+  # Environment variables of the controller and the repo-server, each as {name, value}.
+  env: []
+  # SSH known hosts of an autonomous cluster. A managed one gets the control plane's instead.
+  knownHosts: ""
+  # CA certificates of an autonomous cluster's repositories, each as {name: HOST, value: PEM}. A managed one gets the control
+  # plane's instead.
+  tlsCerts: []
+  # The application controller that the chart installs.
+  controller:
+    # Requests and limits. See docs/src/sizing.md.
+    resources:
+      requests:
+        cpu: 50m
+        memory: 256Mi
+      limits:
+        memory: 2Gi
+    # Additional environment variables.
+    env: []
+    # Node selector. Default: the agent's.
+    nodeSelector: {}
+    # Tolerations. Default: the agent's.
+    tolerations: []
+    # Additional volumes of the pod.
+    volumes: []
+    # Additional volume mounts of the container.
+    volumeMounts: []
+    # Annotations of the ServiceAccount, for example for a cloud's workload identity.
+    serviceAccountAnnotations: {}
+  # The repo-server that the chart installs. It has no pod while the control plane renders.
+  repoServer:
+    # Requests and limits. See docs/src/sizing.md.
+    resources:
+      requests:
+        cpu: 20m
+        memory: 64Mi
+      limits:
+        memory: 1Gi
+    # Additional environment variables.
+    env: []
+    # Node selector. Default: the agent's.
+    nodeSelector: {}
+    # Tolerations. Default: the agent's.
+    tolerations: []
+    # Additional volumes of the pod.
+    volumes: []
+    # Additional volume mounts of the container.
+    volumeMounts: []
+    # Annotations of the ServiceAccount, for example for a cloud's workload identity.
+    serviceAccountAnnotations: {}
+    # Containers of config management plugins. They can mount the volumes var-files and plugins, as in Argo CD's manifests.
+    sidecars: []
+    # Init containers, for example to copy tools into a volume.
+    initContainers: []
+  # The Redis that the chart installs.
+  redis:
+    # Image of Redis, with its registry and its tag or digest.
+    image: public.ecr.aws/docker/library/redis:8.2.3-alpine
+    # Requests and limits. See docs/src/sizing.md.
+    resources:
+      requests:
+        cpu: 10m
+        memory: 32Mi
+      limits:
+        memory: 512Mi
+    # Additional environment variables.
+    env: []
+    # Node selector. Default: the agent's.
+    nodeSelector: {}
+    # Tolerations. Default: the agent's.
+    tolerations: []
+  # For a cluster's own Argo CD: the prefix of the label app.kubernetes.io/name on its pods. That is the name of the operator's ArgoCD
+  # resource, or the nameOverride of Argo CD's Helm chart.
   name: argocd
+  # For a cluster's own Argo CD: where the password of Redis is.
   redisSecret:
-    # Secret with the password of Redis. The operator's is NAME-redis-initial-password.
+    # Name of the Secret. The operator's is NAME-redis-initial-password.
     name: argocd-redis
     # Key of that password. The operator's is admin.password.
     key: auth
@@ -192,7 +284,7 @@ serviceAccount:
 networkPolicy:
   # Creates a NetworkPolicy for the pods.
   enabled: true
-  # Admits this pod to Argo CD's Redis. auto: if Helm finds Argo CD's own NetworkPolicy for Redis, or cannot look, as with
+  # Admits this pod to the Redis of a cluster's own Argo CD. auto: if Helm finds a NetworkPolicy for Redis, or cannot look, as with
   # `helm template` and in an Application. Where Redis has none, the policy shuts out other clients, such as Prometheus.
   argocdRedis: auto
   # Peers that may scrape metrics.
@@ -264,7 +356,7 @@ terminationGracePeriodSeconds: 30
 podAnnotations: {}
 # Additional labels of the pods.
 podLabels: {}
-# Entries for /etc/hosts in the agent's pods.
+# Entries for /etc/hosts in the pods of the agent and the repo-server.
 hostAliases: []
 # Node selector of the pods.
 nodeSelector: {}

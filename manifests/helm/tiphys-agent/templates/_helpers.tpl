@@ -129,8 +129,13 @@ labels:
 {{- /* The variables that read the ConfigMap, without those that extraEnv sets. */ -}}
 {{- define "tiphys-agent.environment" -}}
 {{- $text := .Files.Get "files/environment.yaml" | replace "argocd-agent-params" (include "tiphys-agent.params" .) -}}
+{{- if include "tiphys-agent.argocd.isInstalled" . -}}
+{{- /* Redis' pod creates the Secret, and the agent must not start before that, because it reads the password only once. */ -}}
+{{- $text = replace "name: argocd-redis, key: auth, optional: true" "name: argocd-redis, key: auth" $text -}}
+{{- else -}}
 {{- $secret := merge dict (default dict (.Values.argocd).redisSecret) (dict "name" "argocd-redis" "key" "auth") -}}
 {{- $text = replace "name: argocd-redis, key: auth" (printf "name: %s, key: %s" $secret.name $secret.key) $text -}}
+{{- end -}}
 {{- range .Values.extraEnv -}}
 {{- $text = regexReplaceAll (printf `\n- name: %s(\n  .*)+` (regexQuoteMeta .name)) $text "" -}}
 {{- end -}}
@@ -147,7 +152,7 @@ labels:
 {{- end }}
 
 {{- define "tiphys-agent.argoCDName" -}}
-{{- default "argocd" (.Values.argocd).name -}}
+{{- if include "tiphys-agent.argocd.isInstalled" . }}argocd{{ else }}{{ default "argocd" (.Values.argocd).name }}{{ end -}}
 {{- end }}
 
 {{- /* An expression that selects the pods of these components of Argo CD: (list . "server" "redis") */ -}}
@@ -232,6 +237,10 @@ labels:
 {{- $params := mergeOverwrite (include "tiphys-agent.givenParams" . | fromJson) (include "tiphys-agent.brokerParams" . | fromJson) -}}
 {{- if ne (include "tiphys-agent.argoCDName" .) "argocd" -}}
 {{- $_ := set $params "agent.argocd-name" .Values.argocd.name -}}
+{{- end -}}
+{{- if (.Values.argocd).rendering -}}
+{{- $_ := unset $params "agent.repo-server-port" -}}
+{{- with include "tiphys-agent.repoServerPort" . | int }}{{ $_ := set $params "agent.repo-server-port" . }}{{ end -}}
 {{- end -}}
 {{- if (.Values.runner).enabled -}}
 {{- if get $params "agent.runner" }}{{ fail "runner.enabled sets agent.runner: remove it from params" }}{{ end -}}

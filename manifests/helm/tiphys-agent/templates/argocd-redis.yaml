@@ -1,5 +1,9 @@
 {{- /* helm upgrade --reuse-values ignores the defaults of values.yaml. */ -}}
 {{- $wanted := dig "argocdRedis" "auto" .Values.networkPolicy | toString -}}
+{{- /* The chart's own Redis has a policy that admits the agent. */ -}}
+{{- if include "tiphys-agent.argocd.isInstalled" . -}}
+{{- $wanted = "false" -}}
+{{- end -}}
 {{- if and (eq $wanted "auto") .Values.networkPolicy.enabled -}}
 {{- $policies := lookup "networking.k8s.io/v1" "NetworkPolicy" .Release.Namespace "" -}}
 {{- /* Without a cluster, the lookup gives not even an empty list. Argo CD's manifests have the policy, so it is assumed. */ -}}

@@ -114,7 +114,7 @@ spec:
             - name: metrics
               containerPort: {{ . }}
             {{- end }}
-            {{- with include "tiphys-agent.port" (list . "agent.repo-server-port" 0) | int }}
+            {{- with include "tiphys-agent.repoServerPort" . | int }}
             - name: repo-server
               containerPort: {{ . }}
             {{- end }}

@@ -17,7 +17,7 @@ spec:
         - {port: metrics, protocol: TCP}
         - {port: healthz, protocol: TCP}
     {{- end }}
-    {{- if include "tiphys-agent.port" (list . "agent.repo-server-port" 0) | int }}
+    {{- if include "tiphys-agent.repoServerPort" . | int }}
     # Only the application controller, by the labels of Argo CD's manifests and of its chart: the port has no authentication.
     - from:
         - podSelector:

@@ -1,8 +1,8 @@
 {{- /* The schema cannot require these, because they have two spellings, and `helm lint` would fail with the defaults. */ -}}
 {{- $_ := required "agent.mode is missing in params: set it to managed or autonomous" (include "tiphys-agent.param" (list . "agent.mode")) }}
 {{- $_ := required "agent.server.address is missing in params: set it to the principal's DNS name or IP address" (include "tiphys-agent.param" (list . "agent.server.address")) }}
-{{- if and (include "tiphys-agent.port" (list . "agent.repo-server-port" 0) | int) (eq (include "tiphys-agent.param" (list . "agent.mode")) "autonomous") }}
-{{- fail "agent.repo-server-port needs agent.mode: managed" }}
+{{- if and (include "tiphys-agent.repoServerPort" . | int) (eq (include "tiphys-agent.param" (list . "agent.mode")) "autonomous") }}
+{{- fail "argocd.rendering: control-plane or agent.repo-server-port needs agent.mode: managed" }}
 {{- end }}
 {{- if and (eq (include "tiphys-agent.param" (list . "agent.proxy-policy")) "all") (include "tiphys-agent.param" (list . "agent.proxy-policy-file")) (ne (include "tiphys-agent.param" (list . "agent.resource-proxy.enable")) "false") }}
 {{- fail "agent.proxy-policy-file needs agent.proxy-policy: managed or allow-list" }}

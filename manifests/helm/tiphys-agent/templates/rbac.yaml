@@ -15,7 +15,7 @@ rules:
   # Argo CD's settings, the cluster's facts, and local pauses.
   - apiGroups: [""]
     resources: [configmaps]
-    resourceNames: [argocd-cm, tiphys-cluster-facts, tiphys-control]
+    resourceNames: [argocd-cm, argocd-cmd-params-cm, tiphys-cluster-facts, tiphys-control]
     verbs: [get, list, watch]
   # The standby's address, for a restart while the active site is down.
   - apiGroups: [""]
@@ -46,21 +46,16 @@ rules:
     resources: [appprojects]
     verbs: [update]
 {{- end }}
-{{- if not (has (include "tiphys-agent.param" (list . "agent.controller-timeout")) (list "0" "0s")) }}
-  # Tells a starting application controller from a stalled one, and finds the cause of a stall.
+  # Argo CD's version and settings, the cause of a stalled controller, and the old pod of a rolling update.
   - apiGroups: [""]
     resources: [pods]
     verbs: [list]
+{{- if not (has (include "tiphys-agent.param" (list . "agent.controller-timeout")) (list "0" "0s")) }}
   # A stall of the application controller, for a restart during it.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [tiphys-agent-stall]
     verbs: [get, update]
-{{- else if include "tiphys-agent.isRolling" . }}
-  # The new pod of a rolling update looks for the old one.
-  - apiGroups: [""]
-    resources: [pods]
-    verbs: [list]
 {{- end }}
 {{- if ne (include "tiphys-agent.param" (list . "agent.kubernetes-events")) "false" }}
   - apiGroups: [events.k8s.io]

@@ -39,7 +39,7 @@ spec:
   ports:
     - {name: messages, port: 80, targetPort: messages, protocol: TCP}
 {{- end }}
-{{- with include "tiphys-agent.port" (list . "agent.repo-server-port" 0) | int }}
+{{- with include "tiphys-agent.repoServerPort" . | int }}
 ---
 apiVersion: v1
 kind: Service

@@ -55,6 +55,15 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [list, watch]
+  # The parameters of the control plane's Argo CD, to which those of the clusters are compared.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [argocd-cmd-params-cm]
+    verbs: [get]
+  # Its version, arguments and variables, for the same comparison.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list]
 {{- if ne (include "tiphys-principal.param" (list . "principal.kubernetes-events")) "false" }}
   - apiGroups: [events.k8s.io]
     resources: [events]
