@@ -11,6 +11,7 @@ mod operations;
 pub(crate) mod options;
 mod outbound;
 mod resource_watch;
+pub(crate) mod restrictions;
 mod resync;
 mod secret_key;
 mod spec;

@@ -30,6 +30,7 @@ use crate::proxies::redis::RedisProxy;
 use crate::proxies::repo_server::{Port, RepoServer, SetWarning};
 use crate::proxies::resource::ResourceProxy;
 use crate::sync::Synchronisation;
+use crate::sync::restrictions::Restrictions;
 
 /// All components of an agent, with direct handles of the features that a session calls.
 pub(super) struct Assembly {
@@ -134,6 +135,9 @@ pub(super) fn assemble<L: Link>(config: &Config, context: &Context, base: Base<L
         let set_condition: SetCondition =
             Box::new(move |key, wait, pin| reported.set_order_conditions(key, wait, pin));
         list.push(Arc::new(Dependencies::new(context, reconciler.clone(), set_condition)));
+    }
+    if config.sync.asks_for_settings {
+        list.push(Arc::new(Restrictions::new(context)));
     }
     list.push(sync.identity_reader());
     list.push(Arc::new(reports));

@@ -294,6 +294,7 @@ impl<L: Link> Agent<L> {
                 pause: config.pause,
                 catalog: config.catalog,
                 serves_manifests,
+                asks_for_settings: config.sync.asks_for_settings,
                 topics: Arc::new(Topics::new(Arc::new(monitor), topics)),
                 principal: peer,
                 metrics,

@@ -90,6 +90,8 @@ pub(crate) struct Session<L> {
     pub(crate) catalog: bool,
     /// The agent stands in for its cluster's repo-server, and so asks the principal for manifests.
     pub(crate) serves_manifests: bool,
+    /// The agent has `--sync-settings`.
+    pub(crate) asks_for_settings: bool,
     pub(crate) status: ConnectionStatus,
 }
 
@@ -169,7 +171,7 @@ impl<L: Link> Session<L> {
     }
 
     /// Returns the features that this agent offers to the principal. Its options decide about the catalog, the resource proxy,
-    /// remote commands, pauses, manifests and messages.
+    /// remote commands, pauses, manifests, settings and messages.
     fn offered_features(&self) -> Features {
         let mut offer = Features::offered(self.catalog);
         for feature in self.parts.hosts.missing() {
@@ -181,6 +183,9 @@ impl<L: Link> Session<L> {
         }
         if !self.serves_manifests {
             offer = offer.without(Feature::Manifests);
+        }
+        if !self.asks_for_settings {
+            offer = offer.without(Feature::AsksForSettings);
         }
         offer
     }

@@ -55,6 +55,9 @@ pub(crate) struct ApplicationOptions {
     #[arg(long, env = "TIPHYS_AGENT_RESYNC_INTERVAL", value_name = "DURATION")]
     #[arg(default_value = "60s", value_parser = options::duration)]
     resync_interval: Duration,
+    /// Ask for the control plane's settings in argocd-cm, and for the namespaces to which the cluster Secret limits Argo CD
+    #[arg(long, env = "TIPHYS_AGENT_SYNC_SETTINGS", action = ArgAction::Set, default_value = "false")]
+    sync_settings: bool,
     /// Watch only resources that match this label selector; fleet-wide keys and settings are exempt
     #[arg(long, env = "ARGOCD_AGENT_LABEL_SELECTOR", value_name = "SELECTOR")]
     label_selector: Option<String>,
@@ -102,6 +105,8 @@ pub struct SyncSettings {
     /// The shortest time between two updates that the agent sends for one Application; of those in between, only the newest is
     /// sent. With `None`, each is queued at once.
     pub buffer_interval: Option<Duration>,
+    /// If true, the agent asks for Argo CD's settings and for the restrictions of its cluster Secret. An autonomous one never does.
+    pub asks_for_settings: bool,
 }
 
 /// The default settings are those of the command line.
@@ -118,6 +123,7 @@ impl Default for SyncSettings {
             unchanged_status_interval: Some(quiet::DEFAULT_INTERVAL),
             resync_interval: Some(Duration::from_secs(60)),
             buffer_interval: None,
+            asks_for_settings: false,
         }
     }
 }
@@ -157,6 +163,8 @@ impl ApplicationOptions {
                 unchanged_status_interval: non_zero(self.unchanged_status_interval),
                 resync_interval: non_zero(self.resync_interval),
                 buffer_interval: non_zero(self.buffer_informer_event_interval),
+                // This is no error, so that the values of a managed agent still work after a change of its mode.
+                asks_for_settings: self.sync_settings && mode == Some(Mode::Managed),
             })
         })
     }

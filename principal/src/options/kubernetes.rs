@@ -59,9 +59,10 @@ pub(super) struct KubernetesOptions {
     #[arg(default_value = "0s", value_parser = options::duration)]
     queue_syncs_for: Duration,
 
-    /// Send the application controller's settings in argocd-cm to managed agents, such as resource.customizations
-    #[arg(long, env = "TIPHYS_PRINCIPAL_SYNC_CONTROLLER_SETTINGS", action = ArgAction::Set, default_value = "false")]
-    sync_controller_settings: bool,
+    /// Send the application controller's settings in argocd-cm to all managed agents, or to none; by default to those with
+    /// --sync-settings
+    #[arg(long, env = "TIPHYS_PRINCIPAL_SYNC_CONTROLLER_SETTINGS", action = ArgAction::Set)]
+    sync_controller_settings: Option<bool>,
 
     /// Send repositories and credentials without a project to the managed agents whose applications use their URL
     #[arg(long, env = "TIPHYS_PRINCIPAL_SYNC_UNSCOPED_REPOSITORIES", action = ArgAction::Set, default_value = "false")]

@@ -23,6 +23,7 @@ use tiphys_kube::cluster_secret;
 use tiphys_kube::reflector::Change;
 use tiphys_model::AgentName;
 use tiphys_model::argocd::{self, IN_CLUSTER, IN_CLUSTER_SERVER, label};
+use tiphys_model::cluster_restrictions::ClusterRestrictions;
 use tokio::sync::Notify;
 
 pub(crate) use self::secret::{ClusterSecret, SecretKey};
@@ -298,10 +299,10 @@ impl Clusters {
             if secret.key.agent.is_none() || known.is_ignored(secret) {
                 continue;
             }
-            if secret.namespaces.is_empty() {
+            if secret.restrictions.is_empty() {
                 destinations.push(json!({"server": secret.server, "namespace": "*"}));
             }
-            for namespace in &secret.namespaces {
+            for namespace in &secret.restrictions.namespaces {
                 destinations.push(json!({"server": secret.server, "namespace": namespace}));
             }
         }
@@ -361,12 +362,27 @@ impl Clusters {
         self.secret(agent).is_some()
     }
 
+    /// Returns true if the Secret that counts for the agent has the label `tiphys.io/rendering: control-plane`.
+    pub(crate) fn is_rendered_at_control_plane(&self, agent: &AgentName) -> bool {
+        self.0.read().chosen.get(agent).is_some_and(|secret| secret.is_rendered_at_control_plane())
+    }
+
+    /// Returns true if [`Self::is_rendered_at_control_plane`] holds for any agent.
+    pub(crate) fn is_any_rendered_at_control_plane(&self) -> bool {
+        self.0.read().chosen.values().any(|secret| secret.is_rendered_at_control_plane())
+    }
+
     pub fn secret_name(&self, agent: &AgentName) -> Option<String> {
         self.secret(agent).map(|secret| secret.key.secret.clone())
     }
 
     pub(crate) fn secret_identity(&self, agent: &AgentName) -> Option<SecretIdentity> {
         self.secret(agent).map(|secret| secret.identity())
+    }
+
+    /// Returns the restrictions in the agent's cluster Secret, or `None` if it has no Secret.
+    pub(crate) fn restrictions(&self, agent: &AgentName) -> Option<ClusterRestrictions> {
+        self.secret(agent).map(|secret| secret.restrictions.clone())
     }
 
     pub(crate) fn secret_created(&self, agent: &AgentName) -> Option<Timestamp> {

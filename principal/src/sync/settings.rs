@@ -38,8 +38,8 @@ pub struct SyncSettings {
     /// How long after its request a sync may wait for an unreachable cluster, instead of failing at the end of the grace period.
     /// A label on the cluster Secret overrides it.
     pub queue_syncs_for: Duration,
-    /// Whether clusters get the application controller's part of `argocd-cm`.
-    pub controller_settings: bool,
+    /// Whether clusters get the application controller's part of `argocd-cm`. With `None`, those whose agents ask for it do.
+    pub controller_settings: Option<bool>,
     /// Whether clusters get the repository Secrets that their Applications use even if those name no AppProject.
     pub unscoped_repositories: bool,
     /// The labels in the application controller's metrics, or `None` if the principal does not export those metrics.
@@ -63,7 +63,7 @@ impl Default for SyncSettings {
             resync_interval: Some(Duration::from_secs(60)),
             disconnect_grace_period: Some(DISCONNECT_GRACE_PERIOD),
             queue_syncs_for: Duration::ZERO,
-            controller_settings: false,
+            controller_settings: None,
             unscoped_repositories: false,
             argocd_metrics: Some(ExportedLabels::default()),
             deletion_limit: Some(25),

@@ -178,6 +178,9 @@ wire_names! {
         /// The versions on the agent's cluster, and the entries of its ConfigMap `tiphys-cluster-facts`. They are
         /// only sent between peers with the feature `cluster-facts`.
         ClusterFacts = "clusterFacts",
+        /// The namespaces to which the agent's cluster Secret limits Argo CD. They are only sent between peers with the feature
+        /// `asks-for-settings`.
+        ClusterRestrictions = "clusterRestrictions",
         /// A request to the cluster's API server, or the response to it.
         Resource = "resource",
         /// A step of a resync, which compares the resources on both sides.

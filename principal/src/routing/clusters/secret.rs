@@ -10,6 +10,8 @@ use tiphys_admin::agent_registry::SecretIdentity;
 use tiphys_kube::cluster_secret;
 use tiphys_model::AgentName;
 use tiphys_model::argocd::{annotation, is_true, label};
+use tiphys_model::cluster_restrictions::ClusterRestrictions;
+use tiphys_model::rendering::Rendering;
 
 /// Identifies a cluster Secret. The order keeps the Secrets that name one agent together.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,8 +30,8 @@ pub(crate) struct ClusterSecret {
     pub(super) name: Option<String>,
     pub(super) server: Option<String>,
     pub(super) project: Option<String>,
-    /// The namespaces of the cluster that `project` may use. An empty list allows all.
-    pub(super) namespaces: Vec<String>,
+    /// The namespaces of the cluster that Argo CD may manage, and that `project` may use.
+    pub(super) restrictions: ClusterRestrictions,
     pub(super) labels: BTreeMap<String, String>,
     pub(super) created: Option<Timestamp>,
     /// True if the Secret lets the control plane's own application controller deploy to the cluster, without an agent.
@@ -49,8 +51,6 @@ impl ClusterSecret {
             let value = secret.data.as_ref()?.get(key)?;
             String::from_utf8(value.0.clone()).ok().filter(|text| !text.is_empty())
         };
-        let namespaces = text("namespaces").unwrap_or_default();
-        let namespaces = namespaces.split(',').map(str::trim).filter(|name| !name.is_empty());
         let is_skipped = secret.annotations().get(annotation::SKIP_RECONCILE).is_some_and(|it| is_true(it));
         let is_direct =
             agent.as_ref().is_none_or(|agent| !is_skipped && cluster_secret::is_direct(secret, agent));
@@ -59,22 +59,27 @@ impl ClusterSecret {
             name: text("name"),
             server: text("server"),
             project: text("project"),
-            namespaces: namespaces.map(str::to_owned).collect(),
+            restrictions: ClusterRestrictions::of(secret),
             labels,
             created: secret.metadata.creation_timestamp.as_ref().map(|time| time.0),
             is_direct,
         }))
     }
 
-    /// Returns true if two Secrets are equal except for their labels, on which the resources of an agent do not depend.
+    /// Returns true if two Secrets are equal except for those labels on which the resources of an agent do not depend.
     pub(super) fn has_names_of(&self, other: &Self) -> bool {
         self.key == other.key
             && self.name == other.name
             && self.server == other.server
             && self.project == other.project
-            && self.namespaces == other.namespaces
+            && self.restrictions == other.restrictions
             && self.created == other.created
             && self.is_direct == other.is_direct
+            && self.is_rendered_at_control_plane() == other.is_rendered_at_control_plane()
+    }
+
+    pub(super) fn is_rendered_at_control_plane(&self) -> bool {
+        self.labels.get(label::RENDERING).is_some_and(|value| value == Rendering::ControlPlane.as_str())
     }
 
     pub(super) fn name(&self) -> Option<&str> {

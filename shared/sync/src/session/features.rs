@@ -71,8 +71,8 @@ pub enum Feature {
     Exports,
     /// The agent merges SSH host keys and CAs for Git into its cluster's own.
     GitTrust,
-    /// The agent merges settings of the application controller into its cluster's `argocd-cm`. Principals use this only with
-    /// `--sync-controller-settings`.
+    /// The agent merges settings of the application controller into its cluster's `argocd-cm`. Principals use this as
+    /// `--sync-controller-settings` says, and without that option if the agent has `AsksForSettings`.
     Settings,
     /// The agent reports the version of Kubernetes, and the entries of a ConfigMap that describes its cluster.
     ClusterFacts,
@@ -86,6 +86,9 @@ pub enum Feature {
     MessageSink,
     /// The principal renders manifests. Agents offer it with `--repo-server-port`, and then get no repository Secrets.
     Manifests,
+    /// The agent wants the control plane's settings, and applies the restrictions of its cluster Secret. Managed agents offer it
+    /// with `--sync-settings`.
+    AsksForSettings,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -155,7 +158,8 @@ mod tests {
     fn released_names_are_kept_and_others_ignored() {
         let released = "refusals,resync,quiet-statuses,tunnel,endings,impersonation,control,no-control,pings,rare-resyncs,\
                         operation-names,excluding-projects,closed-projects,depends-on,reported-pins,pause-witness,cluster-health,runner,keys,\
-                        exports,git-trust,settings,cluster-facts,own-windows,uses,messages,message-sink,manifests";
+                        exports,git-trust,settings,cluster-facts,own-windows,uses,messages,message-sink,manifests,\
+                        asks-for-settings";
         assert_eq!(Features::parse(&format!("time-travel, {released}")).to_metadata(), released);
         assert_eq!(Features::all().to_metadata(), released, "add the name of each new feature");
         assert!(!Features::parse("").has(Feature::Refusals));

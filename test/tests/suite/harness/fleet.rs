@@ -96,6 +96,8 @@ pub(crate) struct Fleet {
     pub(crate) deletion_limit: Option<usize>,
     /// Clusters also get the controller's settings, and repositories without a project.
     pub(crate) syncs_everything: bool,
+    /// Agents have `--sync-settings`.
+    pub(crate) asks_for_settings: bool,
     pub(crate) disconnect_grace_period: Option<Duration>,
     /// `--catalog` of principal and agents.
     pub(crate) catalog: bool,
@@ -233,6 +235,7 @@ impl Fleet {
             label_selector: None,
             deletion_limit: None,
             syncs_everything: false,
+            asks_for_settings: false,
             disconnect_grace_period: Some(Duration::from_secs(60)),
             catalog: false,
             import_limit: 32 << 20,

@@ -115,7 +115,7 @@ impl Fleet {
         plane.sync.label_selector = self.label_selector.clone();
         plane.sync.deletion_limit = self.deletion_limit;
         plane.sync.disconnect_grace_period = self.disconnect_grace_period;
-        plane.sync.controller_settings = self.syncs_everything;
+        plane.sync.controller_settings = self.syncs_everything.then_some(true);
         plane.sync.unscoped_repositories = self.syncs_everything;
         plane.catalog = self.catalog;
         plane.repo_server = self.repo_server.clone();
@@ -192,6 +192,7 @@ impl Fleet {
         config.sync.policy.adoption = self.adoption;
         config.sync.on_recreate = self.on_recreate.clone();
         config.sync.preserved = self.preserved.clone();
+        config.sync.asks_for_settings = self.asks_for_settings;
         config.sync.buffer_interval = self.buffer_interval;
         config.sync.destination_based_mapping = self.by_destination;
         if self.by_destination {
