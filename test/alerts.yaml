@@ -126,6 +126,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="TiphysControllerStalled",agent_name="a"}', value: 1}
 
+  - name: a difference of Argo CD rings, unless the cluster is upgraded within an hour
+    interval: 1m
+    input_series:
+      - {series: 'argocd_principal_connected_agents', values: 3x70}
+      - {series: 'tiphys_principal_agent_argocd_problems{agent_name="a",reason="SettingsDiffer"}', values: 2x70}
+      - {series: 'tiphys_principal_agent_argocd_problems{agent_name="b",reason="VersionDiffers"}', values: 1x50 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 61m
+        exp_samples:
+          - {labels: '{alertname="TiphysArgoCDDiffers",agent_name="a",reason="SettingsDiffer"}', value: 1}
+
   - name: a pause of one agent silences no other
     interval: 1m
     input_series:

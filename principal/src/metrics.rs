@@ -24,7 +24,7 @@ use tiphys_model::{AgentName, Kind, Target};
 pub use self::argocd::ExportedLabels;
 pub(crate) use self::argocd::{ArgoCdSource, register_argocd};
 pub(crate) use self::counters::Counters;
-pub(crate) use self::fleet::register_roster;
+pub(crate) use self::fleet::{register_argocd_problems, register_roster};
 pub(crate) use self::resources::Verb;
 pub(crate) use self::sync_counts::{LastSync, SyncCounts};
 
@@ -85,8 +85,8 @@ metrics_table! {
         /// Number of these channels to which an agent has subscribed
         pub(crate) redis_proxy_listening: IntGauge = "tiphys_principal_redis_proxy_channels_listening",
         /// Number of queries for manifests from clusters without Git access, by outcome: rendered, unchanged, failed (Git or a
-        /// template), unsupported, unknown (no such Application), held (by a rollout), refused (by the AppProject), disabled (not in
-        /// --repo-server-agents), unavailable (the repo-server)
+        /// template), unsupported, unknown (no such Application), held (by a rollout), refused (by the AppProject), disabled (without
+        /// the label tiphys.io/rendering), unavailable (the repo-server)
         pub(crate) renderings: IntCounterVec = "tiphys_principal_renderings_total" [AGENT, "outcome"],
         /// Seconds that the repo-server took for all sources of an Application, including the wait for its turn
         pub(crate) render_duration: Histogram = "tiphys_principal_render_duration_seconds" in RESPONSE_TIME_BUCKETS,

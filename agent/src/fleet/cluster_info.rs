@@ -1,5 +1,6 @@
 //! Reports about this cluster to the control plane: its health, the statistics that its Argo CD keeps in Redis, and its "facts",
-//! which are the versions of Kubernetes and Argo CD, the problems of that Argo CD, and the entries of the ConfigMap `tiphys-cluster-facts`.
+//! which are the versions of Kubernetes and Argo CD, the settings and problems of that Argo CD, and the entries of
+//! the ConfigMap `tiphys-cluster-facts`.
 
 mod argocd_version;
 pub(crate) mod controller;
@@ -14,8 +15,9 @@ use kube::Api;
 use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_core::process::readiness::Condition;
 use tiphys_kube::informer::Store;
-use tiphys_kube::kinds;
+use tiphys_kube::{argocd_installation, kinds};
 use tiphys_model::argocd::IN_CLUSTER_SERVER;
+use tiphys_model::argocd_installation::ArgoCdInstallation;
 use tiphys_model::cluster::{ClusterInfo, Compression, Counts, Health};
 use tiphys_model::cluster_facts::ClusterFacts;
 use tiphys_model::{EventKind, Kind, Mode, Object, Payload, Target};
@@ -107,6 +109,20 @@ impl ClusterReports {
             connected: context.connected(),
         }
     }
+
+    /// Keeps the image and the settings of a managed cluster's Argo CD in the report, for the principal to compare them.
+    async fn report_argocd(&self) {
+        if self.principal.mode() != Mode::Managed {
+            return;
+        }
+        let report = |mut found: Option<ArgoCdInstallation>| {
+            if let Some(found) = &mut found {
+                found.configuration = found.configuration.to_report();
+            }
+            self.facts.update(|facts| facts.argocd = found);
+        };
+        argocd_installation::follow(&self.client, self.principal.namespaces().own(), report).await;
+    }
 }
 
 #[tonic::async_trait]
@@ -131,6 +147,7 @@ impl Component for ClusterReports {
                         |problems| self.facts.update(|facts| facts.argocd_problems = problems);
                     tokio::join!(
                         self.argocd_problems.follow(report_problems),
+                        self.report_argocd(),
                         facts::follow(&self.facts, &self.client, self.principal.namespaces().own()),
                         health::follow_api_server(&self.health, store, applications, readiness),
                     );

@@ -128,6 +128,7 @@ impl ServerSecretKey {
             message: format!(
                 "Argo CD can prune resources after a change of its settings, because the Secret {SECRET} lacks {SECRET_KEY}; {cause}"
             ),
+            keys: Vec::new(),
         };
         self.problems.set(SECRET, Some(problem));
     }

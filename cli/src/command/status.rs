@@ -195,17 +195,29 @@ async fn say_details(row: &Row, principals: &ApiClient) {
     }
 }
 
+/// Reports the problems of the first few clusters' Argo CD. An upgrade of the control plane's gives one to each cluster.
+fn say_argocd_problems(fleet: &Fleet) {
+    const SHOWN: usize = 5;
+    let mut rows = fleet.agents.iter().filter(|row| !row.argocd_problems.is_empty());
+    for line in rows.by_ref().take(SHOWN).flat_map(Row::argocd_problem_lines) {
+        output::say(&line);
+    }
+    let rest = rows.count();
+    if rest > 0 {
+        let clusters = counted(rest, "more cluster");
+        output::say(&format!("warning: the Argo CD of {clusters} has problems: see `tiphys status NAME`"));
+    }
+}
+
 /// Reports unreachable and stalled clusters, refused agents, warnings, overdue certificates and held deletions below the table.
 fn say_problems(fleet: &Fleet) {
+    say_argocd_problems(fleet);
     for row in &fleet.agents {
         if let Some(problem) = &row.cluster_problem {
             output::say(&unreachable(&row.agent, problem));
         }
         if let Some(stall) = &row.stall {
             output::say(&stalled(&row.agent, stall));
-        }
-        for line in row.argocd_problem_lines() {
-            output::say(&line);
         }
         if let Some(offset) = row.clock_offset_seconds {
             let direction = if offset < 0 { "behind" } else { "ahead" };

@@ -161,7 +161,7 @@ pub(crate) struct Row {
     /// The agent's state as the principal names it, or [`UNKNOWN`].
     pub(crate) state: String,
     /// Whether the agent has an open stream to a principal.
-    connected: bool,
+    pub(crate) connected: bool,
     /// True if the agent is disconnected, and the grace period in the label of its cluster Secret is not over.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     sleeping: bool,
@@ -173,9 +173,12 @@ pub(crate) struct Row {
     /// Why the agent takes its cluster's application controller for stalled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stall: Option<String>,
-    /// The problems that the agent finds in the setup of its cluster's Argo CD.
+    /// True if the agent's chart is known to have installed the cluster's Argo CD.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) argocd_in_chart: bool,
+    /// The problems in the setup of the cluster's Argo CD, and its differences from the control plane's.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    argocd_problems: Vec<ArgoCdProblem>,
+    pub(crate) argocd_problems: Vec<ArgoCdProblem>,
     /// By how many seconds the agent's clock is ahead of the principal's. It is absent if the two agree.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) clock_offset_seconds: Option<i64>,
@@ -184,7 +187,7 @@ pub(crate) struct Row {
     pub(crate) refusal: Option<String>,
     /// The versions of the agent, of Argo CD and of Kubernetes, as the agent has last reported them.
     versions: Versions,
-    mode: Option<String>,
+    pub(crate) mode: Option<String>,
     connected_seconds: Option<f64>,
     /// Since when the agent is disconnected. It is `None` if it is connected, or if the principal does not know that time.
     pub(crate) disconnected_since: Option<Timestamp>,
@@ -392,6 +395,12 @@ impl Row {
         for problem in &self.argocd_problems {
             lines.push(format!("warning: on {}, {}", self.agent, output::visible(&problem.message)));
             lines.extend(problem.remedy(&kubectl).map(|remedy| format!("  {remedy}")));
+        }
+        if self.argocd_problems.iter().any(ArgoCdProblem::is_difference) {
+            lines.push(format!(
+                "  run on that cluster the command that this prints: tiphys agent upgrade {}",
+                self.agent
+            ));
         }
         lines
     }

@@ -16,7 +16,7 @@ use crate::delivery::rollouts::metrics::{RolloutMetrics, register_rollouts};
 use crate::fleet::onboarding::metrics::OnboardingMetrics;
 use crate::fleet::sessions::blocklist;
 use crate::ha::standby::metrics::SiteMetrics;
-use crate::metrics::{ExportedLabels, Metrics, register_argocd, register_roster};
+use crate::metrics::{ExportedLabels, Metrics, register_argocd, register_argocd_problems, register_roster};
 use crate::proxies::repo_server::metrics::register_unrendered_parents;
 
 /// The metrics of the control plane's components. Those of a feature that is turned off are registered too, so that every
@@ -51,6 +51,7 @@ pub fn describe() -> Result<Vec<Description>, Error> {
     FeatureMetrics::new(&catalogue, &common)?;
     OnboardingMetrics::new(&catalogue)?;
     register_roster(&catalogue, Vec::new)?;
+    register_argocd_problems(&catalogue, Arc::default())?;
     register_argocd(&catalogue, &ExportedLabels::default(), None)?;
     register_unrendered_parents(&catalogue, None)?;
     register_runs(&catalogue, Vec::new)?;

@@ -23,7 +23,9 @@ use crate::component::{Component, Components, PlainTask, PlainTopic};
 use crate::delivery::pause::{AgentWindows, PauseController};
 use crate::delivery::rollouts::{HoldState, Rollouts};
 use crate::feed::Feed;
+use crate::fleet::cluster_info::comparison::ArgoCdComparison;
 use crate::fleet::cluster_info::facts::ClusterSecrets;
+use crate::fleet::cluster_info::restrictions::RestrictionSender;
 use crate::fleet::cluster_info::{ClusterReports, ClusterViewWriter};
 use crate::fleet::onboarding::Onboarding;
 use crate::fleet::registry::AgentRegistry;
@@ -107,7 +109,7 @@ pub(super) fn assemble(
     let queue = config.kafka.as_ref().map(|_| Arc::new(FeedQueue::new(feature_metrics.kafka.clone())));
     let feed = queue.clone().map(|queue| queue as Arc<dyn Feed>);
     let repo_server = repo_server(config, &inventory, holds.clone(), agents, metrics);
-    let renderer = config.repo_server.is_some().then(|| repo_server.clone() as Arc<dyn Renderer>);
+    let renderer = config.compares_manifests().then(|| repo_server.clone() as Arc<dyn Renderer>);
     let rollouts = Rollouts::new(
         client,
         holds,
@@ -117,7 +119,9 @@ pub(super) fn assemble(
         feed.clone(),
         feature_metrics.rollouts,
     );
-    let (cluster_secrets, cluster_reports) = cluster_info(config, &inventory, &registry);
+    let comparison =
+        Arc::new(ArgoCdComparison::new(client.clone(), agents.clone(), inventory.mapping().clone()));
+    let (cluster_secrets, cluster_reports) = cluster_info(config, &inventory, &registry, comparison.clone());
     let cluster_view = cluster_reports.view();
     let rollouts = Arc::new(rollouts.with_renderer(renderer, cluster_view.clone()));
     let redis = config.cluster_view.as_ref().map(|view| view.redis.clone());
@@ -130,6 +134,11 @@ pub(super) fn assemble(
     list.push(rollouts.clone());
     list.push(Arc::new(cluster_secrets));
     list.push(Arc::new(cluster_reports));
+    list.push(comparison);
+    list.push(Arc::new(RestrictionSender {
+        agents: agents.clone(),
+        clusters: inventory.mapping().clusters.clone(),
+    }));
     list.push(topology.clone());
     list.push(Arc::new(TimelineCache::default()));
     list.push(repo_server);
@@ -232,6 +241,7 @@ fn cluster_info(
     config: &ControlPlaneConfig,
     inventory: &Inventory,
     registry: &Arc<AgentRegistry>,
+    comparison: Arc<ArgoCdComparison>,
 ) -> (ClusterSecrets, ClusterReports) {
     let agents = registry.agents();
     let clusters = &inventory.mapping().clusters;
@@ -240,9 +250,9 @@ fn cluster_info(
         .clone()
         .map(|view| ClusterViewWriter::new(view, agents.clone(), clusters.clone()));
     let reports =
-        ClusterReports { agents: agents.clone(), writer, compares_manifests: config.repo_server.is_some() };
+        ClusterReports { agents: agents.clone(), writer, compares_manifests: config.compares_manifests() };
     let api = Api::namespaced(config.client.clone(), &config.namespace);
-    let secrets = ClusterSecrets::new(api, registry.clone(), reports.view());
+    let secrets = ClusterSecrets::new(api, registry.clone(), reports.view(), comparison);
     (secrets, reports)
 }
 

@@ -63,7 +63,7 @@ pub struct ControlPlaneConfig {
     pub message_rules: Option<MessageRules>,
     /// The Redis with Argo CD's cluster view, or `None` if that view is not updated.
     pub cluster_view: Option<ClusterViewConfig>,
-    /// The repo-server that renders manifests for clusters without Git access, or `None` if no agent gets manifests.
+    /// The repo-server that renders manifests at the control plane, or `None` if no agent can get any.
     pub repo_server: Option<RepoServerConfig>,
     /// The Kafka cluster that the fleet's events are published to, or `None` if they are not published.
     pub kafka: Option<KafkaConfig>,
@@ -89,6 +89,11 @@ impl ControlPlaneConfig {
         }
     }
 
+    /// Returns true if gated rollouts compare manifests. The label of one cluster must not change how all rollouts behave.
+    pub(super) fn compares_manifests(&self) -> bool {
+        self.repo_server.as_ref().is_some_and(|repo_server| repo_server.is_required)
+    }
+
     /// Returns true if clusters can use each other, by look-ups in their catalogs or by messages.
     pub(super) fn has_topology(&self) -> bool {
         self.catalog || self.message_rules.is_some()
@@ -106,8 +111,8 @@ pub struct ControlPlane {
     pub(super) registry: Arc<AgentRegistry>,
     mismatch_check: MismatchCheck,
     pub(super) application_versions: ApplicationVersions,
-    /// Whether clusters get the application controller's part of `argocd-cm`.
-    syncs_settings: bool,
+    /// Whether clusters get the application controller's part of `argocd-cm`. With `None`, those whose agents ask for it do.
+    syncs_settings: Option<bool>,
     /// Counts the resources whose events are slow to write, in the inboxes of all sessions together.
     slow_lanes: SlowLanes,
     pub(crate) max_message_size: usize,
@@ -160,6 +165,7 @@ impl ControlPlane {
         } = assemble(&config, principal_uid, &agents, &metrics, feature_metrics, &tasks);
         let listed = Arc::clone(&pauses);
         metrics::register_roster(&config.registry, move || listed.roster())?;
+        metrics::register_argocd_problems(&config.registry, Arc::clone(&agents))?;
         register_rollouts(&config.registry, move || rollouts.reports())?;
         if config.has_topology() {
             register_topology(&config.registry, move || topology.edges(true))?;
@@ -249,7 +255,9 @@ impl ControlPlane {
     ) -> Result<mpsc::Receiver<WireEvent>, Mismatch> {
         self.mismatch_check.admit(subject, claims)?;
         let mut offered = offered;
-        if !self.syncs_settings {
+        let asks_for_settings =
+            offered.as_ref().is_some_and(|features| features.has(Feature::AsksForSettings));
+        if !self.syncs_settings.unwrap_or(asks_for_settings) {
             offered = offered.map(|features| features.without(Feature::Settings));
         }
 

@@ -4,7 +4,9 @@
 //! task then writes the agent's current state. So a late event of an old stream cannot overwrite newer state, and Redis
 //! may be unavailable for any time.
 
+pub(crate) mod comparison;
 pub(crate) mod facts;
+pub(crate) mod restrictions;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

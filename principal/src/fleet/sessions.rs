@@ -25,6 +25,7 @@ use tiphys_core::process::clock;
 use tiphys_core::security::blocklist::{Blocklist, RevokedCertificate};
 use tiphys_core::security::pki::Certificate;
 use tiphys_kube::event_recorder::EventRecorder;
+use tiphys_model::argocd_installation::ArgoCdInstallation;
 use tiphys_model::argocd_problem::ArgoCdProblem;
 use tiphys_model::cluster_facts::ClusterFacts;
 use tiphys_model::profile::Profile;
@@ -69,6 +70,8 @@ pub(crate) struct Agent {
     link_times: Mutex<LinkTimes>,
     /// The properties that the agent last reported of its cluster, such as the version of Kubernetes.
     facts: Mutex<ClusterFacts>,
+    /// How the Argo CD in `facts` differs from the control plane's.
+    argocd_differences: Mutex<Vec<ArgoCdProblem>>,
     /// The role and capabilities that the agent declared in its last session with this principal.
     profile: Mutex<Profile>,
     session: Mutex<Session>,
@@ -137,10 +140,28 @@ impl Agent {
         *self.facts.lock() = facts;
     }
 
-    /// Returns the problems from [`Self::facts`] while the agent is connected here, and can report their end.
+    /// Returns the cluster's Argo CD from [`Self::facts`], without copying the others.
+    pub(crate) fn argocd_installation(&self) -> Option<ArgoCdInstallation> {
+        self.facts.lock().argocd.clone()
+    }
+
+    /// Returns true if the agent has reported that its chart has installed the cluster's Argo CD.
+    pub(crate) fn has_argocd_in_chart(&self) -> bool {
+        self.facts.lock().argocd.as_ref().is_some_and(|argocd| argocd.is_in_chart)
+    }
+
+    pub(crate) fn set_argocd_differences(&self, differences: Vec<ArgoCdProblem>) {
+        *self.argocd_differences.lock() = differences;
+    }
+
+    /// Returns the problems from [`Self::facts`] and the differences, while the agent is connected here and can report their end.
     pub(crate) fn argocd_problems(&self) -> Vec<ArgoCdProblem> {
-        let is_reporting = self.connected_since().is_some() && self.has(Feature::ClusterFacts);
-        if is_reporting { self.facts.lock().argocd_problems.clone() } else { Vec::new() }
+        if self.connected_since().is_none() || !self.has(Feature::ClusterFacts) {
+            return Vec::new();
+        }
+        let mut problems = self.facts.lock().argocd_problems.clone();
+        problems.extend_from_slice(&self.argocd_differences.lock());
+        problems
     }
 
     /// Returns the version of Kubernetes from [`Self::facts`], without copying the others.
@@ -434,6 +455,7 @@ impl Agents {
             lag: Mutex::default(),
             link_times: Mutex::default(),
             facts: Mutex::default(),
+            argocd_differences: Mutex::default(),
             profile: Mutex::default(),
             session: Mutex::default(),
             state: Mutex::default(),

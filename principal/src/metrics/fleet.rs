@@ -1,11 +1,14 @@
 //! Metrics of each agent, computed when they are collected.
 
+use std::sync::Arc;
+
 use jiff::Timestamp;
 use prometheus::{GaugeVec, Opts};
 use tiphys_core::process::metrics::{Error, Register, ScrapedGauges};
 use tiphys_model::versions::Versions;
 
 use super::AGENT;
+use crate::fleet::sessions::Agents;
 use crate::fleet::sessions::roster::ListedAgent;
 
 /// Registers the gauges about each agent's state, versions, connection, certificate and outbox. At each scrape, they are
@@ -92,6 +95,22 @@ pub(crate) fn register_roster(
                 if let Some(value) = value {
                     gauge.with_label_values(&[name]).set(value);
                 }
+            }
+        }
+    })
+}
+
+/// Registers the gauge that counts the problems of each cluster's Argo CD, for the agents that are connected here.
+pub(crate) fn register_argocd_problems(registry: &impl Register, agents: Arc<Agents>) -> Result<(), Error> {
+    let problems = Opts::new(
+        "tiphys_principal_agent_argocd_problems",
+        "Number of problems of a connected cluster's Argo CD, such as differences from the control plane's; absent if there are none",
+    );
+    ScrapedGauges::register(registry, [GaugeVec::new(problems, &[AGENT, "reason"])?], move |gauges| {
+        let [problems] = gauges else { return };
+        for agent in agents.all() {
+            for problem in agent.argocd_problems() {
+                problems.with_label_values(&[agent.name.as_str(), problem.metric_label()]).inc();
             }
         }
     })

@@ -4,6 +4,8 @@
 //! for an agent's cluster lose that field, and those for other clusters are removed. The field cannot be rewritten to the
 //! in-cluster URL, because Argo CD's cache matches it against the API server's real address.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Map, Value};
 use serde_saphyr::DuplicateKeyPolicy;
 use tiphys_rules::sync::merge::{EXCLUSIONS, INCLUSIONS};
@@ -18,6 +20,18 @@ pub(crate) fn translate(settings: &mut Map<String, Value>, cluster: &ClusterName
     let cluster = with_all_urls(cluster);
     for key in [EXCLUSIONS, INCLUSIONS] {
         if let Some(Value::String(text)) = settings.get_mut(key)
+            && let Some(translated) = translate_setting(text, &cluster)
+        {
+            *text = translated;
+        }
+    }
+}
+
+/// Does the same as [`translate`] with the data of a typed ConfigMap.
+pub fn translate_texts(settings: &mut BTreeMap<String, String>, cluster: &ClusterNames) {
+    let cluster = with_all_urls(cluster);
+    for key in [EXCLUSIONS, INCLUSIONS] {
+        if let Some(text) = settings.get_mut(key)
             && let Some(translated) = translate_setting(text, &cluster)
         {
             *text = translated;

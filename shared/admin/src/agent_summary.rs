@@ -74,8 +74,11 @@ pub struct Session {
     pub proxy_requests: Option<u64>,
     pub certificate_expiry: Option<Timestamp>,
     pub certificate_due: Option<Timestamp>,
-    /// The problems that the agent finds in the setup of its cluster's Argo CD. It is absent if there are none, and while the
-    /// agent is disconnected.
+    /// True if the agent's chart has installed the cluster's Argo CD. It is absent otherwise, and if that is unknown.
+    #[serde(default, rename = "argocdInChart", skip_serializing_if = "std::ops::Not::not")]
+    pub argocd_in_chart: bool,
+    /// The problems in the setup of the cluster's Argo CD, and its differences from the control plane's. It is absent if there are
+    /// none, and while the agent is disconnected.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub argocd_problems: Vec<ArgoCdProblem>,
 }

@@ -1,5 +1,6 @@
 //! Access to the Kubernetes API: clients, informers, credentials and Events.
 
+pub mod argocd_installation;
 pub mod client;
 pub mod cluster_secret;
 pub mod compare_and_swap;

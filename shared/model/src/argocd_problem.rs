@@ -1,4 +1,5 @@
-//! Problems that an agent finds in the setup of its cluster's Argo CD, and that need a person.
+//! Problems in the setup of a cluster's Argo CD that need a person. The agent finds some, and the principal finds the differences
+//! from the control plane's Argo CD.
 //!
 //! An agent sends only what it has found. The remedy is worded by the process that shows it, so that a cluster cannot choose a
 //! command that an administrator pastes into a shell.
@@ -22,14 +23,28 @@ pub mod reason {
     pub const SETTINGS_HELD: &str = "SettingsHeld";
     /// Another owner of a ConfigMap keeps reverting the entries of the control plane.
     pub const MERGE_REVERTED: &str = "MergeReverted";
+    /// The agent cannot apply the restrictions of its cluster Secret.
+    pub const RESTRICTIONS_BLOCKED: &str = "RestrictionsBlocked";
+    /// The cluster Secret has restrictions, and the agent does not ask for them.
+    pub const RESTRICTIONS_DIFFER: &str = "RestrictionsDiffer";
+    /// Settings in one place of the cluster's Argo CD differ from the control plane's.
+    pub const SETTINGS_DIFFER: &str = "SettingsDiffer";
+    /// The cluster's Argo CD has another version than the control plane's.
+    pub const VERSION_DIFFERS: &str = "VersionDiffers";
+
+    /// The reasons that the principal finds, and that `tiphys agent upgrade` ends.
+    pub const DIFFERENCES: [&str; 3] = [RESTRICTIONS_DIFFER, SETTINGS_DIFFER, VERSION_DIFFERS];
+    /// The reasons that an agent finds.
+    pub const OF_AGENT: [&str; 5] =
+        [SECRET_KEY_MISSING, SECRET_KEY_REMOVED, SETTINGS_HELD, MERGE_REVERTED, RESTRICTIONS_BLOCKED];
 }
 
 /// A problem with one object of a cluster's Argo CD. It lasts for as long as the agent reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ArgoCdProblem {
-    /// The kind of problem: `SecretKeyMissing`, `SecretKeyRemoved`, `SettingsHeld` or `MergeReverted`. Agents of later releases
-    /// may report others.
+    /// The kind of problem: `VersionDiffers`, `SettingsDiffer`, `RestrictionsDiffer`, `RestrictionsBlocked`, `SecretKeyMissing`,
+    /// `SecretKeyRemoved`, `SettingsHeld` or `MergeReverted`. Later releases may report others.
     pub reason: String,
     /// The namespace of the object on the cluster.
     pub namespace: String,
@@ -37,6 +52,9 @@ pub struct ArgoCdProblem {
     pub name: String,
     /// What is wrong, and why.
     pub message: String,
+    /// The keys that differ, if the reason is `SettingsDiffer`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub keys: Vec<String>,
 }
 
 impl ArgoCdProblem {
@@ -46,7 +64,18 @@ impl ArgoCdProblem {
         is_valid.then(|| Self { message: abridged(&self.message), ..self })
     }
 
-    /// Returns what a person should do, or `None` if this release does not know the reason. `kubectl` is the beginning of a
+    /// Returns true for a difference from the control plane's Argo CD. All those of a cluster have one remedy.
+    pub fn is_difference(&self) -> bool {
+        reason::DIFFERENCES.contains(&self.reason.as_str())
+    }
+
+    /// Returns the reason as the label of a metric. An agent could create any number of time series with unknown ones.
+    pub fn metric_label(&self) -> &'static str {
+        let mut known = reason::DIFFERENCES.into_iter().chain(reason::OF_AGENT);
+        known.find(|known| *known == self.reason).unwrap_or("Other")
+    }
+
+    /// Returns what a person should do, or `None` if this problem has no remedy of its own. `kubectl` is the beginning of a
     /// command that reaches the cluster.
     pub fn remedy(&self, kubectl: &str) -> Option<String> {
         let Self { reason, namespace, name, .. } = self.clone().sanitized()?;
@@ -81,6 +110,7 @@ mod tests {
             namespace: namespace.to_owned(),
             name: SECRET.to_owned(),
             message: "x".repeat(10_000),
+            keys: Vec::new(),
         }
     }
 
@@ -92,7 +122,7 @@ mod tests {
 
     #[test]
     fn problem_of_later_release_is_kept_without_remedy() {
-        let kept = problem("VersionDiffers", "argocd").sanitized().unwrap();
+        let kept = problem("OfLaterRelease", "argocd").sanitized().unwrap();
         assert!(kept.message.len() < 1000);
         assert_eq!(kept.remedy("kubectl"), None);
     }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::argocd_installation::ArgoCdInstallation;
 use super::argocd_problem::{ArgoCdProblem, MAX_PROBLEMS};
 use super::selector::is_label_text;
 use super::versions::sanitized;
@@ -37,6 +38,9 @@ pub struct ClusterFacts {
     /// The present problems of the cluster's Argo CD. Principals of earlier releases ignore this field.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub argocd_problems: Vec<ArgoCdProblem>,
+    /// The image and settings of a managed cluster's Argo CD, or `None` if the agent cannot read them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub argocd: Option<ArgoCdInstallation>,
     /// The entries of the ConfigMap [`CONFIG_MAP`], or `None` if that does not exist. The control plane then keeps the
     /// facts that it has, because templates depend on them.
     pub facts: Option<BTreeMap<String, String>>,
@@ -49,9 +53,8 @@ impl ClusterFacts {
         self.kubernetes_version = self.kubernetes_version.as_deref().and_then(plain_version);
         self.argocd_version = self.argocd_version.as_deref().map(sanitized);
         self.drop_invalid_api_versions();
-        let problems = std::mem::take(&mut self.argocd_problems);
-        self.argocd_problems =
-            problems.into_iter().filter_map(ArgoCdProblem::sanitized).take(MAX_PROBLEMS).collect();
+        self.argocd = self.argocd.take().map(ArgoCdInstallation::bounded);
+        self.drop_invalid_problems();
         let Some(facts) = &mut self.facts else { return Vec::new() };
         let mut kept = 0;
         let mut dropped = Vec::new();
@@ -65,6 +68,16 @@ impl ClusterFacts {
             is_kept
         });
         dropped
+    }
+
+    /// Removes the differences and their keys, too, because commands are printed for them, and only the principal finds them.
+    fn drop_invalid_problems(&mut self) {
+        let problems = std::mem::take(&mut self.argocd_problems).into_iter();
+        self.argocd_problems = problems
+            .filter(|problem| !problem.is_difference())
+            .filter_map(|problem| ArgoCdProblem { keys: Vec::new(), ..problem }.sanitized())
+            .take(MAX_PROBLEMS)
+            .collect();
     }
 
     /// Removes the texts that are no API versions, because they become arguments of Helm. A list that is too long counts as unknown.
@@ -107,6 +120,8 @@ mod tests {
         let valid = serde_json::json!({"reason": "Later", "namespace": "argocd", "name": "map", "later": 1});
         let mut problems = vec![valid; MAX_PROBLEMS + 1];
         problems.insert(0, serde_json::json!({"reason": "Nameless"}));
+        problems
+            .insert(0, serde_json::json!({"reason": "SettingsDiffer", "namespace": "argocd", "name": "map"}));
         let mut facts: ClusterFacts =
             serde_json::from_value(serde_json::json!({"argocdProblems": problems})).unwrap();
         facts.drop_invalid();

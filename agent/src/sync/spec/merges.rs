@@ -209,5 +209,6 @@ fn problem(key: &ResourceKey, hold: Hold) -> ArgoCdProblem {
         namespace: key.namespace.clone(),
         name: key.name.clone(),
         message: format!("the ConfigMap {} lacks changes of the control plane; {cause}", key.name),
+        keys: Vec::new(),
     }
 }

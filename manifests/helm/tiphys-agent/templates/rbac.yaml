@@ -49,7 +49,7 @@ rules:
   # Argo CD's version and settings, the cause of a stalled controller, and the old pod of a rolling update.
   - apiGroups: [""]
     resources: [pods]
-    verbs: [list]
+    verbs: [list, watch]
 {{- if not (has (include "tiphys-agent.param" (list . "agent.controller-timeout")) (list "0" "0s")) }}
   # A stall of the application controller, for a restart during it.
   - apiGroups: [""]

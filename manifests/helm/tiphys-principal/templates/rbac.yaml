@@ -51,19 +51,14 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [create]
-  # Pause commands and argocd-cm. Without this, pauses have no effect, and the principal waits at startup.
+  # Pause commands and Argo CD's settings. Without this, pauses have no effect, and the principal waits at startup.
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [list, watch]
-  # The parameters of the control plane's Argo CD, to which those of the clusters are compared.
-  - apiGroups: [""]
-    resources: [configmaps]
-    resourceNames: [argocd-cmd-params-cm]
-    verbs: [get]
-  # Its version, arguments and variables, for the same comparison.
+  # The version, arguments and variables of the control plane's Argo CD, to which those of the clusters are compared.
   - apiGroups: [""]
     resources: [pods]
-    verbs: [list]
+    verbs: [list, watch]
 {{- if ne (include "tiphys-principal.param" (list . "principal.kubernetes-events")) "false" }}
   - apiGroups: [events.k8s.io]
     resources: [events]

@@ -225,6 +225,7 @@ impl Agent {
         let connected = status.filter(|status| status.connected_since.is_some());
         let address =
             connected.and_then(|status| status.principal.clone().or_else(|| principal.agents.own_address()));
+        let known = principal.agents.get(&entry.name);
         let summary = AgentSummary {
             name: entry.name.clone(),
             state: entry.state().to_owned(),
@@ -254,10 +255,8 @@ impl Agent {
                 proxy_requests: counters.proxy_requests,
                 certificate_expiry: status.and_then(|status| status.certificate_expiry),
                 certificate_due: status.and_then(|status| status.certificate_due),
-                argocd_problems: principal
-                    .agents
-                    .get(&entry.name)
-                    .map_or_else(Vec::new, |agent| agent.argocd_problems()),
+                argocd_in_chart: known.as_ref().is_some_and(|agent| agent.has_argocd_in_chart()),
+                argocd_problems: known.map_or_else(Vec::new, |agent| agent.argocd_problems()),
             },
         };
         Self { summary, command: entry.command(), pause: entry.part, applications }

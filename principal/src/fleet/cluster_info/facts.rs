@@ -25,6 +25,7 @@ use tiphys_model::{AgentName, Event, Payload, Target};
 use tiphys_sync::session::topic::{Outcome, Topic};
 use tokio_util::sync::CancellationToken;
 
+use super::comparison::ArgoCdComparison;
 use crate::component::Component;
 use crate::fleet::registry::AgentRegistry;
 use crate::fleet::sessions::{Agent, Agents, SessionHandle};
@@ -57,6 +58,7 @@ impl Topic for FactsTopic {
             self.secrets.registry.store_cluster_versions(&self.agent.name, &facts);
             let api_versions = std::mem::take(&mut facts.api_versions);
             self.agent.set_facts(facts);
+            self.secrets.comparison.update(&self.agent);
             self.secrets.check(&self.agent.name);
             if let Some(view) = &self.secrets.view {
                 view.set_api_versions(&self.agent.name, &api_versions);
@@ -148,6 +150,7 @@ pub(crate) struct ClusterSecrets {
     agents: Arc<Agents>,
     registry: Arc<AgentRegistry>,
     view: Option<Arc<ClusterView>>,
+    comparison: Arc<ArgoCdComparison>,
     /// The metadata of each cluster Secret, as the watch last reported it.
     known: Mutex<BTreeMap<Key, ManagedMetadata>>,
     queue: WorkQueue<Key, ()>,
@@ -199,9 +202,10 @@ impl ClusterSecrets {
         api: Api<Secret>,
         registry: Arc<AgentRegistry>,
         view: Option<Arc<ClusterView>>,
+        comparison: Arc<ArgoCdComparison>,
     ) -> Self {
         let agents = Arc::clone(registry.agents());
-        Self { api, agents, registry, view, known: Mutex::default(), queue: WorkQueue::default() }
+        Self { api, agents, registry, view, comparison, known: Mutex::default(), queue: WorkQueue::default() }
     }
 
     /// Returns the agent's reported facts, role and capabilities if it is connected to this principal. Otherwise the result is

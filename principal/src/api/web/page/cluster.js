@@ -30,11 +30,12 @@ export function readCluster(agent, now) {
   const since = left(agent.connected_since ?? agent.disconnected_since, now);
   const labels = Object.entries(agent.labels).map(([key, value]) => `${key}=${value}`);
   const stateText = { away: "disconnected", held: "partly-paused" }[state] ?? state;
+  const argocdProblems = agent.argocd_problems ?? [];
   // The worst first.
-  const problem = [isDisconnected({ state }), BAD.includes(state), degraded > 0, !CALM[state], problems > 0, isDue].indexOf(true);
+  const problem = [isDisconnected({ state }), BAD.includes(state), degraded > 0, !CALM[state], problems > 0, isDue || argocdProblems.length > 0].indexOf(true);
   return {
     name, state, stateText, mode, version, outbox, repaired, refusal, expiry, isDue, labels,
-    argocdVersion: agent.argocd_version, kubernetesVersion: agent.kubernetes_version,
+    argocdProblems, argocdVersion: agent.argocd_version, kubernetesVersion: agent.kubernetes_version,
     total, synced, outOfSync, degraded, problems, unknown,
     isConnected: agent.connected_since != null, since: since == null ? null : -since,
     lag: agent.lag_seconds, behind: agent.behind_seconds, clusterProblem: agent.cluster_problem, stall: agent.stall,

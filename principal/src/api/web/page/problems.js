@@ -32,9 +32,17 @@ function ofState({ state, behind, since, clusterProblem, stall, refusal }) {
 
 const ofCertificate = (it) => it.isDue && { text: "certificate has not been renewed", aside: expires(it.expiry), tone: tone.expiry(it) };
 
+/** The reasons that `tiphys agent upgrade` ends. */
+const DIFFERENCES = ["VersionDiffers", "SettingsDiffer", "RestrictionsDiffer"];
+
+function ofArgoCd({ name, argocdProblems }) {
+  const remedy = (reason) => (DIFFERENCES.includes(reason) ? `tiphys agent upgrade ${name}` : `tiphys status ${name}`);
+  return argocdProblems.map(({ reason, message }) => ({ text: `${message}; for the remedy, run ${remedy(reason)}`, tone: "warn" }));
+}
+
 export function ofCluster(cluster) {
   const entry = (it) => ({ title: cluster.name, href: `#/agents/${cluster.name}`, aside: "now", tone: tone.state(cluster), ...it });
-  return [ofState(cluster), ofCertificate(cluster)].filter(Boolean).map(entry);
+  return [ofState(cluster), ofCertificate(cluster), ...ofArgoCd(cluster)].filter(Boolean).map(entry);
 }
 
 export const recent = (errors, now) => errors.map(({ agent, what, times, last }) => ({

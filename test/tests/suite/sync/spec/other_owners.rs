@@ -48,7 +48,7 @@ fn exclusions(rules: &str) -> Value {
 }
 
 /// Waits until the principal's API has exactly these problems for the cluster, as `REASON NAME`.
-async fn until_problems(fleet: &Fleet, expected: &[&str]) {
+pub(super) async fn until_problems(fleet: &Fleet, expected: &[&str]) {
     let describe = |problem: &Value| format!("{} {}", problem["reason"], problem["name"]).replace('"', "");
     Fleet::until(&format!("the problems {expected:?}"), async || {
         let answer = ask(fleet, "GET", "/api/fleet", "").await.json();

@@ -1,0 +1,129 @@
+//! The facts about an Argo CD that decide what it deploys, and how those of a cluster differ from the control plane's.
+
+use serde::{Deserialize, Serialize};
+
+use super::argocd_problem::{ArgoCdProblem, reason};
+use super::argocd_settings::{Configuration, Place, Scope};
+use super::text::{abridged, joined};
+use super::versions::{MinorVersion, argocd_version, sanitized};
+
+/// The label that the agent's chart gives to the pods of the Argo CD that it installs.
+pub const CHART_LABEL: (&str, &str) = ("tiphys.io/argocd", "agent-chart");
+
+/// One Argo CD, as the principal or the agent beside it sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ArgoCdInstallation {
+    pub namespace: String,
+    /// The image of the application controller or, if none runs, of the repo-server. It is empty if neither runs.
+    pub image: String,
+    /// True if the agent's chart has installed this Argo CD.
+    pub is_in_chart: bool,
+    pub configuration: Configuration,
+}
+
+impl ArgoCdInstallation {
+    /// Limits the size of an agent's report.
+    #[must_use]
+    pub fn bounded(self) -> Self {
+        Self {
+            namespace: abridged(&self.namespace),
+            image: abridged(&self.image),
+            is_in_chart: self.is_in_chart,
+            configuration: self.configuration.bounded(),
+        }
+    }
+
+    /// Returns a problem for each way in which this Argo CD of a cluster differs from that of the `control` plane.
+    pub fn differences_from(&self, control: &Self, scope: Scope) -> Vec<ArgoCdProblem> {
+        let mut problems = Vec::new();
+        if let Some((own, expected)) = self.different_versions(control) {
+            let message = format!("Argo CD is {own}, but {expected} at the control plane");
+            let problem = self.problem(reason::VERSION_DIFFERS, "application-controller", message);
+            problems.push(problem);
+        }
+        for (place, keys) in control.configuration.differences(&self.configuration, scope) {
+            let what = match place {
+                Place::Cm | Place::Params => place.name(),
+                Place::Env => "Argo CD's environment",
+            };
+            let message = format!("{what} differs from the control plane's in {}", joined(&keys, ""));
+            let problem = self.problem(reason::SETTINGS_DIFFER, place.name(), message);
+            problems.push(ArgoCdProblem { keys, ..problem });
+        }
+        problems
+    }
+
+    fn problem(&self, reason: &str, name: &str, message: String) -> ArgoCdProblem {
+        ArgoCdProblem {
+            reason: reason.to_owned(),
+            namespace: self.namespace.clone(),
+            name: name.to_owned(),
+            message,
+            keys: Vec::new(),
+        }
+    }
+
+    /// Returns this Argo CD's version and the control plane's, if both are known and differ.
+    ///
+    /// The chart installs the control plane's very image, though perhaps from another registry. A cluster's own Argo CD has its
+    /// own patch releases, so only its minor version counts.
+    fn different_versions(&self, control: &Self) -> Option<(String, String)> {
+        let (own, expected) = if self.is_in_chart {
+            let tags = tag_of(&self.image).zip(tag_of(&control.image));
+            tags.or_else(|| digest_of(&self.image).zip(digest_of(&control.image)))?
+        } else {
+            argocd_version(&self.image).zip(argocd_version(&control.image))?
+        };
+        let is_same = if self.is_in_chart {
+            own == expected
+        } else {
+            MinorVersion::parse(own) == MinorVersion::parse(expected)
+        };
+        (!is_same).then(|| (sanitized(own), sanitized(expected)))
+    }
+}
+
+fn tag_of(image: &str) -> Option<&str> {
+    let name = image.split('@').next()?;
+    // A colon before a slash belongs to the port of the registry.
+    let (_, tag) = name.rsplit('/').next()?.split_once(':')?;
+    Some(tag)
+}
+
+fn digest_of(image: &str) -> Option<&str> {
+    let (_, digest) = image.split_once("@sha256:")?;
+    Some(digest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_of_chart_is_exact_and_own_is_minor() {
+        let of = |image: &str, is_in_chart: bool| ArgoCdInstallation {
+            image: image.to_owned(),
+            is_in_chart,
+            ..ArgoCdInstallation::default()
+        };
+        for (cluster, control, in_chart_differs, own_differs) in [
+            ("edge:5000/argocd:v3.4.3", "hub/argocd:v3.4.3", false, false),
+            ("hub/argocd:v3.4.3@sha256:aa", "hub/argocd:v3.4.3", false, false),
+            ("hub/argocd:v3.4.2", "hub/argocd:v3.4.3", true, false),
+            ("hub/argocd:v3.4.3", "hub/argocd:v3.5.0", true, true),
+            ("hub/company:41", "hub/company:42", true, false),
+            ("hub:5000/argocd@sha256:aa", "hub:5000/argocd@sha256:bb", true, false),
+            ("", "hub/argocd:v3.4.3", false, false),
+            ("hub/argocd:v3.4.3", "", false, false),
+        ] {
+            let differs =
+                |is_in_chart| of(cluster, is_in_chart).different_versions(&of(control, false)).is_some();
+            assert_eq!(
+                (differs(true), differs(false)),
+                (in_chart_differs, own_differs),
+                "{cluster}, {control}"
+            );
+        }
+    }
+}
