@@ -3,8 +3,8 @@
 use serde_json::Value;
 use tiphys_model::argocd::field;
 use tiphys_model::object::ObjectExt as _;
-use tiphys_model::{AgentName, Kind, Object};
-use tiphys_rules::sync::{annotations, finalizers, merge};
+use tiphys_model::{AgentName, Kind, Object, argocd_settings};
+use tiphys_rules::sync::{annotations, finalizers};
 
 use crate::routing::cluster_references::{self, ClusterNames};
 use crate::routing::mapping::Mapping;
@@ -44,7 +44,7 @@ pub(crate) fn visible_to(
         }
         Kind::Settings => {
             if let Some(Value::Object(settings)) = seen.data.get_mut("data") {
-                settings.retain(|key, _| merge::is_controller_setting(key));
+                settings.retain(|key, _| argocd_settings::is_sent(key));
                 resource_filters::translate(settings, &mapping.clusters.names(agent));
             }
         }

@@ -2,7 +2,9 @@
 
 use super::Place::{self, Cm, Env, Params};
 use super::Reader::{self, Both, Controller, Neither, RepoServer};
-use super::form::Form::{self, Bool, Duration, List, ListOrNone, Number, PositiveDuration, Text, Word, Yaml};
+use super::form::Form::{
+    self, Bool, Duration, List, ListOrNone, Number, PositiveDuration, Rules, Text, Word, Yaml,
+};
 use super::{Setting, Treatment};
 
 pub(super) const APPLICATION_NAMESPACES: &str = "application.namespaces";
@@ -34,10 +36,10 @@ pub static TABLE: &[Setting] = &[
     sent("resource.customizations.health.*", Controller, Text, ""),
     sent("resource.customizations.*", Controller, Yaml, ""),
     sent("resource.excludeEventLabelKeys", Controller, List(','), ""),
-    sent("resource.exclusions", Controller, Yaml, ""),
+    sent("resource.exclusions", Controller, Rules, ""),
     sent("resource.ignoreResourceUpdatesEnabled", Controller, Bool, "true"),
     sent("resource.includeEventLabelKeys", Controller, List(','), ""),
-    sent("resource.inclusions", Controller, Yaml, ""),
+    sent("resource.inclusions", Controller, Rules, ""),
     sent("resource.respectRBAC", Controller, Text, ""),
     sent("resource.sensitive.mask.annotations", Controller, List(','), ""),
     sent("sourceHydrator.commitMessageTemplate", Controller, Text, ""),
@@ -87,6 +89,10 @@ pub static TABLE: &[Setting] = &[
     control_plane(Cm, "helm.repositories"),
     control_plane(Cm, "repositories"),
     control_plane(Cm, "repository.credentials"),
+    // Misspellings without any effect, from the example in the manual of Argo CD 3.2.
+    control_plane(Cm, "helm.enabled"),
+    control_plane(Cm, "jsonnet.enabled"),
+    control_plane(Cm, "kustomize.enabled"),
     // argocd-cmd-params-cm
     installed(Params, APPLICATION_NAMESPACES, Controller, List(','), "")
         .variable("ARGOCD_APPLICATION_NAMESPACES")

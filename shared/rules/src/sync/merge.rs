@@ -19,42 +19,6 @@ pub const EXCLUSIONS: &str = "resource.exclusions";
 /// The key of `argocd-cm` with the only resources that Argo CD manages. Each cluster gets only the rules that apply to it.
 pub const INCLUSIONS: &str = "resource.inclusions";
 
-/// Keys of `argocd-cm` that the application controller of Argo CD 3.2 to 3.6 reads. Each also stands for the keys that continue
-/// it after a dot. Only the principal filters by this list, so agents of earlier releases merge additions, too.
-///
-/// Keys about tracking are left out, because a change would orphan the cluster's resources. So are those that describe one
-/// installation, such as the paths of Kustomize's binaries, and the timeouts, which the controller reads only when it starts.
-const CONTROLLER_SETTINGS: [&str; 22] = [
-    "application.allowedNodeLabels",
-    "application.sync.impersonation.enabled",
-    "application.sync.impersonation.enforced",
-    "commit.author.email",
-    "commit.author.name",
-    "helm.enable",
-    "helm.valuesFileSchemes",
-    "jsonnet.enable",
-    "kustomize.buildOptions",
-    "kustomize.enable",
-    "resource.compareoptions",
-    "resource.customLabels",
-    "resource.customizations",
-    "resource.excludeEventLabelKeys",
-    EXCLUSIONS,
-    "resource.ignoreResourceUpdatesEnabled",
-    "resource.includeEventLabelKeys",
-    INCLUSIONS,
-    "resource.respectRBAC",
-    "resource.sensitive.mask.annotations",
-    "sourceHydrator.commitMessageTemplate",
-    "sourceHydrator.readmeMessageTemplate",
-];
-
-/// Returns true if this key of `argocd-cm` is sent to clusters. Other keys, such as those for SSO, stay at the control plane.
-pub fn is_controller_setting(key: &str) -> bool {
-    let mut rests = CONTROLLER_SETTINGS.iter().filter_map(|setting| key.strip_prefix(setting));
-    rests.any(|rest| rest.is_empty() || rest.starts_with('.'))
-}
-
 type Data = BTreeMap<String, String>;
 
 /// The part of one key's value that came from one original. The annotation of the merged ConfigMap is a list of these.
@@ -119,13 +83,6 @@ pub fn merge(entries: Entries, existing: &Object, wanted: &Object) -> Object {
         annotations.remove(annotation::MERGED);
     }
     next
-}
-
-/// Returns true if a cluster's `value` for the setting `key` came from the control plane. `record` is the annotation
-/// `tiphys.io/merged` of the cluster's ConfigMap.
-pub fn is_merged_setting(record: &str, key: &str, value: &str) -> bool {
-    let added: Vec<Added> = serde_json::from_str(record).unwrap_or_default();
-    added.iter().any(|part| part.key == key && part.digests.contains(&digest(value)))
 }
 
 fn data_of(map: &Object) -> Data {
@@ -284,31 +241,5 @@ mod tests {
         let data = json!({"ssh_known_hosts": "git k\n"});
         assert_eq!(merge(Entries::Lines, &map("cluster", &data), &map("a", &data)), map("cluster", &data));
         assert_eq!(merge(Entries::Lines, &map("a", &json!({})), &map("a", &data)), map("a", &json!({})));
-    }
-
-    #[test]
-    fn only_portable_keys_of_controller_are_sent() {
-        for (key, is_sent) in [
-            ("resource.customizations.health.a_B", true),
-            ("resource.customLabels", true),
-            ("application.allowedNodeLabels", true),
-            ("application.sync.impersonation.enforced", true),
-            ("commit.author.email", true),
-            ("commit.author.name", true),
-            ("sourceHydrator.commitMessageTemplate", true),
-            ("sourceHydrator.readmeMessageTemplate", true),
-            ("helm.enabled", false),
-            ("dex.config", false),
-            ("resource.links", false),
-            ("application.sync.requireOverridePrivilegeForRevisionSync", false),
-            ("application.instanceLabelKey", false),
-            ("installationID", false),
-            ("cluster.inClusterEnabled", false),
-            ("globalProjects", false),
-            ("kustomize.path.v4", false),
-            ("timeout.reconciliation", false),
-        ] {
-            assert_eq!(is_controller_setting(key), is_sent, "{key}");
-        }
     }
 }
