@@ -22,13 +22,12 @@ use tiphys_admin::held_deletion;
 use tiphys_core::process::clock;
 use tiphys_kube::lists::list_all;
 use tiphys_model::Object;
-use tiphys_model::argocd::SETTINGS;
+use tiphys_model::argocd_settings::{Place, Setting};
 use tiphys_model::causes::known_causes;
 use tiphys_model::value::{boolean, duration};
 
 use self::excerpt::{Fields, OMITTED, excerpt, name};
 use self::logs::excerpt_of_log;
-use super::argocd_settings::is_compared;
 use super::finding::Finding;
 use super::snapshot::Facts;
 use crate::failure::{Failure, OrFail as _, error_chain};
@@ -105,13 +104,19 @@ impl Bundle {
 
     fn add_settings(&mut self, side: &str, facts: &Facts) {
         let options: Value = facts.options.iter().map(|option| setting(&option.key, &option.value)).collect();
-        let compared = facts.config_map(SETTINGS).into_iter().flatten().filter(|(key, _)| is_compared(key));
-        let argocd: Value = compared.map(|(key, value)| setting(key, value)).collect();
+        // Unknown keys are left out, because anything may be in them.
+        let compared = |place: Place| -> Value {
+            let entries = facts.config_map(place.name()).into_iter().flatten();
+            let known =
+                entries.filter(|(key, _)| Setting::find(place, key).is_some_and(Setting::is_compared));
+            known.map(|(key, value)| setting(key, value)).collect()
+        };
         let settings = json!({
             "kubernetes": facts.kubernetes.map(|version| version.to_string()),
             "options": options,
             "connections": excerpt(&json!(facts.probes), fields::PROBE),
-            SETTINGS: argocd,
+            Place::Cm.name(): compared(Place::Cm),
+            Place::Params.name(): compared(Place::Params),
         });
         self.add(&format!("{side}/settings"), &settings);
     }

@@ -106,6 +106,8 @@ pub(in crate::command) enum Check {
     SourceNamespaces,
     /// A repository Secret has no `project`, so no cluster receives it.
     RepositoryProject,
+    /// The control plane has no Secret for the repository of an autonomous Application, so it cannot sync it if that is private.
+    AutonomousRepository,
     /// Applications in the principal's namespace belong to no agent.
     ApplicationsOfNobody,
     /// The control plane's application controller also handles an agent's Applications.
@@ -140,15 +142,17 @@ pub(in crate::command) enum Check {
     MetricLabels,
     /// The control plane's application controller is too old to skip the agents' clusters, and handles their Applications.
     ApplicationController,
-    /// A setting in `argocd-cm` has no effect, because only the control plane has it.
+    /// A setting or parameter of a cluster's Argo CD differs from the control plane's.
     SettingsDiffer,
+    /// Argo CD's server impersonates the service accounts of AppProjects, and the agent may not.
+    SyncImpersonation,
     /// The principal and the agent use different mappings.
     MappingMismatch,
     /// The agent's mode conflicts with existing Applications.
     ModeMismatch,
     /// The cluster has copies that were made for another agent.
     AgentMismatch,
-    /// Only one side is set up for a cluster without Git access.
+    /// Only one side is set up for rendering at the control plane, or the label `tiphys.io/rendering` has an unknown value.
     RepoServerMismatch,
     /// The application controller's `repo.server` does not match the agent's `--repo-server-port`.
     RepoServerAddress,

@@ -11,7 +11,7 @@ use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Kind, Mode};
 use tiphys_principal::routing::Rule;
 
-use super::argocd_settings::{Renderer, check_control_plane_settings};
+use super::argocd_settings::check_differences;
 use super::check::Check;
 use super::control::check_installation;
 use super::finding::{Finding, Findings};
@@ -42,20 +42,22 @@ pub(super) fn check(edge: &Edge, control: &ControlPlane, now: Timestamp) -> Vec<
     check_components(&mut findings);
     check_compression(&mut findings, control);
     connections::check(&mut findings, Part::Agent);
+    super::impersonation::check(&mut findings, edge, &control.facts);
 
     let Some(options) = &edge.options else { return findings.all };
     if let Some(problem) = &edge.unreachable {
         findings.error(Check::PrincipalUnreachable, &problem.message, &problem.remedy);
     }
     let certificate = check_secrets(&mut findings, options, control);
-    // Mapping and settings do not matter for an autonomous agent, because its cluster owns the Applications.
+    // The mapping does not matter for an autonomous agent, because its cluster owns the Applications.
     if options.mode == Mode::Managed {
         check_mapping(&mut findings, options, control);
-        let renderer = if options.repo_server.is_some() { Renderer::ControlPlane } else { Renderer::Cluster };
-        check_control_plane_settings(&mut findings, &control.facts, renderer);
     }
+    let name = certificate.and_then(|certificate| certificate.common_name);
+    let agent = name.as_deref().and_then(|name| AgentName::new(name).ok());
+    check_differences(&mut findings, agent.as_ref(), options, control);
 
-    let Some(name) = certificate.and_then(|certificate| certificate.common_name) else { return findings.all };
+    let Some(name) = name else { return findings.all };
     match AgentName::new(&name) {
         Ok(name) => {
             check_registration(&mut findings, &name, control);

@@ -12,6 +12,7 @@ use tiphys_kube::client::Access;
 use tiphys_kube::credentials::{first_filled, pem_bundle};
 use tiphys_kube::pod_status::NotRunning;
 use tiphys_model::argocd::label;
+use tiphys_model::argocd_settings::Place;
 use tiphys_model::pattern::NamePattern;
 use tiphys_model::versions::MinorVersion;
 use tiphys_model::{AgentName, Object};
@@ -24,7 +25,7 @@ use crate::operator::machine::is_machine;
 use crate::operator::probes::Probe;
 
 /// The name of the ConfigMap with the options of Argo CD's components.
-pub(super) const PARAMS: &str = "argocd-cmd-params-cm";
+pub(super) const PARAMS: &str = Place::Params.name();
 
 /// An option of Argo CD's components, in the three forms in which it can be set.
 #[derive(Clone, Copy)]
@@ -100,6 +101,8 @@ pub(super) struct Facts {
     /// The permissions that the principal or agent lacks, such as `list secrets in namespace argocd`. For one that runs in no
     /// pod, they are those that the current user lacks.
     pub(super) denied: Vec<String>,
+    /// Whether the agent may impersonate the service accounts of its AppProjects, or `None` if that is not known.
+    pub(super) may_impersonate: Option<bool>,
     /// The account whose permissions were checked, in words for a message, such as `the current user`.
     pub(super) identity: String,
     /// The time of the API server's clock and that of the local clock at the same moment, or `None` if the server gave no time.

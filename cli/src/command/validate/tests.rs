@@ -283,7 +283,10 @@ async fn sound() -> World {
     world
         .act(Create(Edge, "deployment", workload("Deployment", "argocd-agent-agent", "agent", &AGENT)))
         .await;
-    let controller = workload("StatefulSet", "argocd-application-controller", "application-controller", &[]);
+    let mut controller =
+        workload("StatefulSet", "argocd-application-controller", "application-controller", &[]);
+    controller["spec"]["template"]["spec"]["containers"][0]["args"] =
+        json!(["--application-namespaces=edge-*"]);
     world.act(Create(Edge, "statefulset", controller)).await;
     world
 }

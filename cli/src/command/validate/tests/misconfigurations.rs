@@ -464,7 +464,7 @@ pub(super) fn cases() -> Vec<Case> {
             }),
             "settings-differ",
             "in kustomize.buildOptions",
-            "on the cluster",
+            "`tiphys agent upgrade edge-1`",
             &[],
         ),
         (

@@ -8,7 +8,7 @@ use super::*;
 /// The text parses as a `tiphys` command line, once placeholders are filled in.
 fn is_a_command(text: &str) -> bool {
     let line = text.replace("NAME", "edge-1").replace("HOST:PORT", "h:1").replace("HOST", "h");
-    let line = line.replace("FINGERPRINT", "ab");
+    let line = line.trim_start_matches("tiphys ").replace("FINGERPRINT", "ab");
     let root = tiphys_core::process::options::prepare(crate::command::Program::Tiphys.command());
     let taken: Result<ArgMatches, _> =
         root.try_get_matches_from(["tiphys"].into_iter().chain(line.split_whitespace()));

@@ -32,7 +32,10 @@ async fn bundle_has_states_and_no_free_text() {
     world.act(Create(Control, "secret", repository)).await;
     let held = json!({"total": 1, "held": [{"name": "held-shop", "reason": "too-many", "new": "hunter2"}]});
     for (name, data) in [
-        ("argocd-cm", json!({"oidc.config": "hunter2-sso", "kustomize.buildOptions": "--token=hunter2"})),
+        (
+            "argocd-cm",
+            json!({"oidc.config": "hunter2-sso", "kustomize.buildOptions": "--token=hunter2", "hunter2": "1"}),
+        ),
         ("tiphys-principal-values", json!({"values.yaml": "hunter2-flux"})),
         ("tiphys-fleet-0000000001", json!({"command": "pause", "name": "freeze", "reason": "hunter2-pause"})),
         ("tiphys-held-deletions", json!({"listing": held.to_string()})),

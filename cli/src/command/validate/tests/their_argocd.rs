@@ -1,8 +1,10 @@
 //! An Argo CD from its manifests, from its Helm chart, and from its operator.
 
 use tiphys_core::process::options::ArgoCdService::{self, Redis, RepoServer};
+use tiphys_model::Mode;
 
 use super::*;
+use crate::operator::argocd::CONTROLLER;
 use crate::operator::probes::Probe;
 
 const PARAMS: &str = "argocd-cmd-params-cm";
@@ -121,6 +123,38 @@ async fn defaults_that_the_helm_chart_writes_do_not_differ() {
     world.act(Change(Control, "ConfigMap", "argocd-cm", by_label)).await;
     let found = world.findings(false).await;
     assert!(found[0].what.ends_with("instanceLabelKey, application.resourceTrackingMethod"), "{found:?}");
+}
+
+#[tokio::test]
+async fn flag_of_controller_differs_on_either_side() {
+    for side in [Control, Edge] {
+        let world = sound().await;
+        let mut control = gather::control_plane(&world.control, &OwnOptions::default()).await.unwrap();
+        let mut edge = gather::edge(&world.edge, &OwnOptions::default(), None).await.unwrap();
+        let mut controller = edge.facts.component(CONTROLLER).unwrap().clone();
+        controller.container.args = Some(vec!["--sync-timeout=900".to_owned()]);
+        let facts = if matches!(side, Control) { &mut control.facts } else { &mut edge.facts };
+        facts.components.as_mut().unwrap().insert(CONTROLLER.to_owned(), controller);
+
+        for mode in [Mode::Managed, Mode::Autonomous] {
+            edge.options.as_mut().unwrap().mode = mode;
+            let found = judge(&control, Some(&edge), clock::now());
+            let differing = found.iter().find(|finding| finding.check.id() == "settings-differ").unwrap();
+            assert!(differing.what.ends_with("in controller.sync.timeout.seconds"), "{found:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn exclusions_differ_only_if_they_apply_to_cluster() {
+    for (clusters, expected) in [("*agentName=edge-2", 0), ("*agentName=edge-1", 1)] {
+        let world = sound().await;
+        let mut settings = named("ConfigMap", "argocd-cm");
+        let rules = json!([{"kinds": ["Job"], "clusters": [clusters]}]);
+        settings["data"] = json!({"resource.exclusions": rules.to_string()});
+        world.act(Create(Control, "ConfigMap", settings)).await;
+        assert_eq!(world.findings(false).await.len(), expected, "{clusters}");
+    }
 }
 
 #[tokio::test]
