@@ -1,10 +1,11 @@
 //! Tests that keep the generated pages of the book up to date: commands, options, chart values, parameters, roles,
-//! checks, metrics and routes.
+//! checks, metrics, routes and Argo CD's settings.
 //!
 //! Each test generates a page and compares it with the file in the repository; `make generate` writes the files instead. This
 //! file has the page of options, the check of links, and the functions that all generators share.
 
 mod api;
+mod argocd_settings;
 mod book;
 mod chart_values;
 mod checks;
