@@ -156,8 +156,8 @@ pub struct Settings {
     pub redis_compression: Compression,
     /// The proxy through which Argo CD reads the Redis of the agents' clusters, or `None` if it is turned off.
     pub redis_proxy: Option<RedisProxy>,
-    /// The repo-server that renders manifests for clusters without Git access, or `None` if no agent gets manifests.
-    pub repo_server: Option<RepoServerSettings>,
+    /// The repo-server with which the control plane renders manifests.
+    pub repo_server: RepoServerSettings,
     /// The web page about the fleet, or `None` if it is turned off.
     pub web: Option<WebSettings>,
     /// The address at which other principals of the same control plane reach this one, or `None` if it runs alone.

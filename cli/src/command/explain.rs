@@ -202,7 +202,7 @@ async fn mapping(site: &Site, own: &OwnOptions) -> Result<(Mapping, Vec<String>)
         by_destination: settings.sync.destination_based_mapping,
         ignores_destinations: settings.sync.ignore_destinations,
         used_urls: None,
-        rendered: settings.repo_server.map(|repo_server| repo_server.agents).unwrap_or_default(),
+        rendered: settings.repo_server.agents,
         clusters,
     };
     Ok((mapping, notes))

@@ -186,7 +186,7 @@ async fn serve_folder(
 /// Returns the pages of the metrics port that need no login.
 fn open_pages(config: &ControlPlaneConfig) -> Router {
     let redis = config.cluster_view.as_ref().map(|view| view.redis.clone());
-    let repo_server = config.repo_server.as_ref().map(|server| server.dial.clone());
+    let repo_server = config.repo_server.clone();
     pages::metrics(config.registry.clone()).merge(Services { redis, repo_server }.page())
 }
 

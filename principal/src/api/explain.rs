@@ -388,8 +388,9 @@ impl Subject<'_> {
                 either("it has no label ignore-sync: true", "the label ignore-sync is true: remove it")
             }
             Rule::GitAccess => either(
-                "--repo-server-agents does not name the agent",
-                "--repo-server-agents names the agent, so the control plane renders its manifests and keeps the credentials",
+                "the cluster renders its own manifests",
+                "the control plane renders the cluster's manifests and keeps the credentials, because of the label \
+                 tiphys.io/rendering or of --repo-server-agents: see `tiphys agent upgrade --rendering`",
             ),
             Rule::HasKeys => either("it is not empty", "data and binaryData are empty"),
             Rule::Reader => either(

@@ -179,9 +179,13 @@ pub async fn prepare(
             redis.map(|redis| ClusterViewConfig { redis, compression })
         }
     };
-    let repo_server = match &settings.repo_server {
-        Some(settings) => problems.ok_or_record(repo_server::prepare(settings, &reader, cancel).await),
-        None => None,
+    let repo_server = match repo_server::prepare(&settings.repo_server, &reader, cancel).await {
+        // Certificates that no option has asked to use must not keep the principal from starting.
+        Err(Problem { message, remedy }) if !settings.repo_server.is_required => {
+            tracing::warn!(remedy, "no manifests can be rendered at the control plane: {message}");
+            None
+        }
+        prepared => problems.ok_or_record(prepared),
     };
 
     // The other ports.

@@ -37,6 +37,7 @@ use tiphys_proto::manifests::Query;
 use tiphys_proto::manifests::failure::Kind as Cause;
 use tiphys_rules::pinning::{Revisions, Spec};
 use tiphys_sync::session::features::Feature;
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use self::client::Client;
@@ -56,9 +57,12 @@ const CONCURRENT_RESOLUTIONS: usize = 4;
 /// Settings for rendering manifests at the control plane.
 #[derive(Clone, Debug)]
 pub struct RepoServerConfig {
-    /// Patterns for the names of the agents whose clusters have no Git access. The control plane renders their manifests, and
-    /// sends them no repository Secrets. The list is empty if only rollouts use the repo-server.
+    /// The patterns in `--repo-server-agents`. The control plane renders the manifests of these agents, besides those whose cluster
+    /// Secrets have the label `tiphys.io/rendering`.
     pub agents: Vec<NamePattern>,
+    /// True with `--repo-server-agents` or `--compare-rollout-manifests`. Rollouts then compare manifests. Otherwise there need not
+    /// be a repo-server, and nothing is done for it until a cluster Secret has the label.
+    pub is_required: bool,
     /// How to connect to the control plane's repo-server.
     pub dial: DialOptions,
 }
@@ -67,7 +71,8 @@ pub struct RepoServerConfig {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Error {
     #[error(
-        "the principal renders no manifests for agent {0}: add it to the principal's --repo-server-agents"
+        "the principal renders no manifests for agent {0}, whose cluster Secret lacks the label tiphys.io/rendering: run `tiphys agent \
+         upgrade {0} --rendering control-plane | sh`"
     )]
     Disabled(AgentName),
     /// The Application does not exist, or belongs to another agent. One text for both hides the names of other agents' Applications.
@@ -144,8 +149,10 @@ pub(crate) struct Originals {
 /// The component that renders manifests for agents, by calling the control plane's repo-server.
 pub(crate) struct RepoServer {
     kube: kube::Client,
-    /// The client of the repo-server, or `None` if neither `--repo-server-agents` nor `--compare-rollout-manifests` is set.
+    /// The client of the repo-server, or `None` if its certificates could not be loaded. It connects only to render.
     client: Option<Client>,
+    /// Is notified when an option or a cluster Secret asks for the repo-server. The watches for rendering start only then.
+    is_needed: Notify,
     originals: Originals,
     /// Argo CD's repository Secrets that match the principal's label selector, or `None` until they have been listed.
     credentials: RwLock<Option<Arc<Credentials>>>,
@@ -162,6 +169,7 @@ pub(crate) struct RepoServer {
 impl Component for RepoServer {
     async fn watch(&self, _: &Components) {
         if self.client.is_some() {
+            self.is_needed.notified().await;
             tokio::join!(self.follow_credentials(), self.follow_settings());
         }
     }
@@ -175,11 +183,18 @@ impl Component for RepoServer {
         self.originals.holds.resolve_unconfirmed(CONCURRENT_RESOLUTIONS, cancel, &resolve).await;
     }
 
-    fn on_connect(&self, session: &SessionHandle, _: &ClusterClaims) {
-        if let Some(problem) = self.mismatch(&session.agent.name) {
-            tracing::warn!(agent = %session.agent.name, "{problem}");
-            self.agents.recent_errors.record(Some(&session.agent.name), problem);
+    fn on_cluster(&self, agent: &AgentName) {
+        let mapping = &self.originals.applications.mapping;
+        if mapping.renders_for(agent) {
+            self.is_needed.notify_one();
+        } else if mapping.clusters.has(agent) {
+            // Tools that replace all labels, such as `argocd cluster set --label`, remove this one unnoticed.
+            self.report_mismatch(agent);
         }
+    }
+
+    fn on_connect(&self, session: &SessionHandle, _: &ClusterClaims) {
+        self.report_mismatch(&session.agent.name);
     }
 }
 
@@ -192,9 +207,14 @@ impl RepoServer {
         metrics: Arc<Metrics>,
     ) -> Self {
         let client = config.map(|config| Client::new(config.dial.clone()));
+        let is_needed = Notify::new();
+        if config.is_some_and(|config| config.is_required) {
+            is_needed.notify_one();
+        }
         Self {
             kube,
             client,
+            is_needed,
             originals,
             credentials: RwLock::default(),
             settings: RwLock::default(),
@@ -235,21 +255,29 @@ impl RepoServer {
         }
     }
 
+    fn report_mismatch(&self, agent: &AgentName) {
+        if let Some(problem) = self.mismatch(agent) {
+            tracing::warn!(%agent, "{problem}");
+            self.agents.recent_errors.record(Some(agent), &problem);
+        }
+    }
+
     /// Returns a warning with its remedy if only one of the principal and this managed agent is configured for rendering
     /// at the control plane. Returns `None` if they agree, or if the agent is unknown or autonomous.
-    fn mismatch(&self, name: &AgentName) -> Option<&'static str> {
+    fn mismatch(&self, name: &AgentName) -> Option<String> {
         let agent = self.agents.get(name).filter(|agent| agent.mode == Mode::Managed)?;
         let principal_renders = self.originals.applications.mapping.renders_for(name);
         let agent_serves_manifests = agent.has(Feature::Manifests);
         match (principal_renders, agent_serves_manifests) {
-            (true, false) => Some(
-                "--repo-server-agents names this agent, so it gets no repository Secrets, but it does not serve manifests: start it \
-                 with --repo-server-port, or remove it from the principal's option",
-            ),
-            (false, true) => Some(
-                "this agent has --repo-server-port, so it gets no repository Secrets, but the principal renders no manifests for it: \
-                 add it to the principal's --repo-server-agents",
-            ),
+            (true, false) => Some(format!(
+                "the control plane is to render this agent's manifests, so it gets no repository Secrets, but it does not serve \
+                 manifests: run `tiphys agent upgrade {name} --rendering control-plane | sh`; or remove the label \
+                 tiphys.io/rendering from its cluster Secret, and the agent from --repo-server-agents"
+            )),
+            (false, true) => Some(format!(
+                "this agent has --repo-server-port, so it gets no repository Secrets, but {}",
+                Error::Disabled(name.clone())
+            )),
             (true, true) | (false, false) => None,
         }
     }
@@ -282,6 +310,7 @@ impl RepoServer {
         let unread = |what: &str| {
             Error::Unavailable(format!("the principal has not read {what} in namespace {}", self.namespace()))
         };
+        self.client()?;
         let credentials = self.credentials.read().clone().ok_or_else(|| unread("the repository Secrets"))?;
         let settings = self.settings.read().clone().ok_or_else(|| unread("a ConfigMap argocd-cm"))?;
         let project = (self.originals.projects)(project_of(original));
@@ -311,8 +340,9 @@ impl RepoServer {
         self.with_rule(agent, original, |rule| rule.plan(&hold, query))
     }
 
-    fn client(&self, agent: &AgentName) -> Result<&Client, Error> {
-        self.client.as_ref().ok_or_else(|| Error::Disabled(agent.clone()))
+    fn client(&self) -> Result<&Client, Error> {
+        let why = "the principal could not load its certificates for the repo-server: correct them as its log says, and restart it";
+        self.client.as_ref().ok_or_else(|| Error::Unavailable(why.to_owned()))
     }
 
     /// Asks the repo-server for the current revision of each branch that an Application follows. This uses the original's own
@@ -321,7 +351,7 @@ impl RepoServer {
         let name = rule::name_on_cluster(&self.originals.applications.mapping, key);
         let original = self.original(agent, &name)?;
         let plan = self.with_rule(agent, &original, |rule| rule.plan(&Hold::Free, &Query::default()))?;
-        let revisions = self.client(agent)?.resolve(&plan).await?;
+        let revisions = self.client()?.resolve(&plan).await?;
 
         // Both lists have an entry for each source. Sources that follow no branch are left out.
         let spec = Spec::of_application(&original);
@@ -333,7 +363,7 @@ impl RepoServer {
     /// whether the Application can be rendered. The list is empty if rendering does not concern the resource.
     pub(crate) fn explain(&self, agent: &AgentName, key: &ResourceKey) -> Vec<String> {
         if let Some(mismatch) = self.mismatch(agent) {
-            return vec![mismatch.to_owned()];
+            return vec![mismatch];
         }
         if key.kind != Kind::Application {
             return Vec::new();
@@ -348,10 +378,8 @@ impl RepoServer {
             Ok(_) => self.outage.lock().clone(),
         };
         let note = match problem {
-            None => {
-                "its cluster has no Git access, and the control plane's repo-server renders it".to_owned()
-            }
-            Some(why) => format!("its cluster has no Git access, and it is not rendered: {why}"),
+            None => "the control plane's repo-server renders it".to_owned(),
+            Some(why) => format!("the control plane is to render it, but it is not rendered: {why}"),
         };
         vec![note]
     }

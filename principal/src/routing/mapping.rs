@@ -31,7 +31,7 @@ pub struct Mapping {
     pub clusters: Clusters,
     /// The repositories that each cluster's Applications use, or `None` if those without a project are sent to no agent.
     pub used_urls: Option<UsedUrls>,
-    /// The agents without Git access, whose manifests the control plane renders.
+    /// The agents in `--repo-server-agents`, whose manifests the control plane renders whatever their cluster Secrets say.
     pub rendered: Vec<NamePattern>,
 }
 
@@ -50,8 +50,8 @@ pub enum Rule {
     NotDenied,
     /// The AppProject accepts Applications from the agent's namespace.
     SourceNamespace,
-    /// The agent's cluster renders its manifests by itself, so it needs the credentials of repositories. This is false for the
-    /// agents in `--repo-server-agents`.
+    /// The agent's cluster renders its manifests by itself, so it needs the credentials of repositories. This is false if
+    /// [`Mapping::renders_for`] the agent.
     GitAccess,
     /// The agent may have the repository's AppProject. If the repository has none and [`Mapping::used_urls`] is set, an
     /// Application of the agent uses it.
@@ -141,10 +141,20 @@ impl Mapping {
         ProjectSpec::of(project).destinations().any(|destination| cluster.is_denied(destination.json()))
     }
 
-    /// Returns true if the agent matches `--repo-server-agents`: it has no Git access, and the control plane renders its
-    /// manifests.
+    /// Returns true if the control plane renders the agent's manifests, because the label `tiphys.io/rendering` of its cluster
+    /// Secret says so, or `--repo-server-agents` names it.
     pub fn renders_for(&self, agent: &AgentName) -> bool {
+        self.clusters.is_rendered_at_control_plane(agent) || self.is_in_repo_server_agents(agent)
+    }
+
+    /// Returns true if `--repo-server-agents` names the agent, so that the label of its cluster Secret makes no difference.
+    pub fn is_in_repo_server_agents(&self, agent: &AgentName) -> bool {
         self.rendered.iter().any(|pattern| pattern.matches(agent.as_str()))
+    }
+
+    /// Returns false if [`Self::renders_for`] is false for all agents.
+    pub fn renders_for_any(&self) -> bool {
+        !self.rendered.is_empty() || self.clusters.is_any_rendered_at_control_plane()
     }
 
     /// Returns true if an Application of the agent uses this repository, which has no project.
@@ -375,7 +385,17 @@ impl Mapping {
         agent: &AgentName,
         project: impl FnOnce(&str) -> Option<Arc<Object>>,
     ) -> bool {
-        if self.renders_for(agent) || !self.is_synchronised(Kind::Repository, repository) {
+        !self.renders_for(agent) && self.repository_matches_with_git(repository, agent, project)
+    }
+
+    /// Returns what [`Self::repository_matches`] would if the agent's cluster rendered its own manifests.
+    pub(crate) fn repository_matches_with_git(
+        &self,
+        repository: &Object,
+        agent: &AgentName,
+        project: impl FnOnce(&str) -> Option<Arc<Object>>,
+    ) -> bool {
+        if !self.is_synchronised(Kind::Repository, repository) {
             return false;
         }
         let project = project_of_repository(repository).and_then(|name| project(&name));

@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use tiphys_model::argocd::{Application, Source, label, normalize_git_url};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Kind, Object, ResourceKey};
 
-use super::mapping::{project_of_repository, secret_text};
+use super::repositories::{RepositorySecret, source_urls};
 
 /// The normalised URLs of the repositories that each Application uses. Clones share them.
 ///
@@ -38,7 +37,7 @@ impl UsedUrls {
 
     /// Stores the URLs of an Application, and returns those that no Application of its cluster used before.
     pub(super) fn insert(&self, cluster: &str, application: &Object) -> BTreeSet<String> {
-        let urls = urls_of(application);
+        let urls = source_urls(application);
         let mut table = self.0.write();
         let applications = table.by_cluster.entry(cluster.to_owned()).or_default();
         let is_new = |url: &&String| applications.values().all(|others| !others.contains(*url));
@@ -66,28 +65,10 @@ impl UsedUrls {
     }
 }
 
-/// Returns the normalised URLs of all sources in an Application's spec, even of those that Argo CD ignores.
-fn urls_of(application: &Object) -> BTreeSet<String> {
-    let spec = Application::of(application).spec();
-    let mut sources: Vec<Source<'_>> = spec.sources().multiple().chain(spec.sources().single()).collect();
-    if let Some(hydrator) = spec.source_hydrator() {
-        sources.extend([hydrator.dry_source(), hydrator.sync_source()]);
-    }
-    sources.into_iter().filter_map(repo_url_if_present).map(normalize_git_url).collect()
-}
-
-/// Returns a source's URL. Unlike the view, this tells an absent URL from an empty one.
-fn repo_url_if_present(source: Source<'_>) -> Option<&str> {
-    source.json().get("repoURL")?.as_str()
-}
-
 /// Returns true if a repository's Secret has no project, and Argo CD would use it for one of these normalised URLs.
 pub(crate) fn is_for_any<'a>(repository: &Object, mut urls: impl Iterator<Item = &'a String>) -> bool {
-    let Some(own) = secret_text(repository, "url").map(|url| normalize_git_url(&url)) else { return false };
-    // A credential template applies to all URLs that begin with its own.
-    let is_template = repository.label(label::SECRET_TYPE) == Some("repo-creds");
-    project_of_repository(repository).is_none()
-        && urls.any(|url| if is_template { url.starts_with(&own) } else { *url == own })
+    RepositorySecret::read(repository)
+        .is_some_and(|secret| secret.project.is_none() && urls.any(|url| secret.is_for(url)))
 }
 
 #[cfg(test)]

@@ -3,21 +3,26 @@
 mod opening;
 mod operation_requests;
 pub(crate) mod projects;
+mod repositories;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tiphys_kube::informer::Change;
 use tiphys_model::argocd::{label, project_of};
+use tiphys_model::cluster_claims::ClusterClaims;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Kind, Mode, Object, ResourceKey};
+use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::pump::Outgoing;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::spec::projection;
 use crate::component::{Component, ResourceChange};
-use crate::fleet::sessions::Agent;
+use crate::fleet::sessions::{Agent, SessionHandle};
 use crate::metrics::{Metrics, Verb};
 use crate::routing::mapping::scoped_repository;
 use crate::routing::status_queue::Urgency;
@@ -48,6 +53,8 @@ pub(crate) struct Outbound {
     pub(crate) deletion_delays: DeletionDelays,
     /// Notified at each deletion of an AppProject, which makes deleted global projects stay in force for longer.
     project_deleted: Notify,
+    /// The agents whose manifests the control plane rendered when their cluster Secrets were last seen.
+    rendered: Mutex<BTreeSet<AgentName>>,
 }
 
 #[tonic::async_trait]
@@ -79,9 +86,18 @@ impl Component for Outbound {
         }
     }
 
+    /// Sends the settings ahead of the resync, which would deliver them among the Applications. A new cluster's first syncs need
+    /// them, because they can exclude resources and turn on impersonation.
+    fn on_connect(&self, session: &SessionHandle, _: &ClusterClaims) {
+        if session.agent.has(Feature::AsksForSettings) {
+            self.send_settings(&session.agent.name);
+        }
+    }
+
     fn on_cluster(&self, name: &AgentName) {
         self.send_settings(name);
         self.send_projects(name);
+        self.follow_rendering(name);
         // With destination-based mapping, the changed cluster Secret may lead further Applications to the agent.
         let is_routed = self.inventory.mapping().by_destination && self.destinations.registry.is_known(name);
         if is_routed && let Some(agent) = self.inventory.managed(name) {
@@ -117,6 +133,7 @@ impl Outbound {
             metrics,
             operation_ids: OperationIds::default(),
             project_deleted: Notify::new(),
+            rendered: Mutex::default(),
         }
     }
 
@@ -137,6 +154,7 @@ impl Outbound {
         }
         if kind == Kind::Repository {
             self.send_projects_of_repository(change);
+            self.review_all_credential_notices();
         }
         match (kind, change) {
             (Kind::Application, Change::Applied { old, new }) => self.application_applied(old.as_ref(), new),
@@ -184,12 +202,12 @@ impl Outbound {
             }
             Change::Deleted(last) => (scoped_repository(last), None),
         };
-        if before == after || self.inventory.mapping().rendered.is_empty() {
+        if before == after {
             return;
         }
         for project in before.into_iter().chain(after).filter_map(|(name, _)| self.inventory.project(&name)) {
             for agent in self.affected_agents(Kind::AppProject, &project) {
-                if self.inventory.mapping().renders_for(&agent.name) {
+                if self.inventory.lacks_repositories(&agent) {
                     self.send(&agent, Kind::AppProject, &project, SendAs::Update);
                 }
             }

@@ -33,6 +33,13 @@ impl Renderer for SyncTopic {
         if !self.agent.knows(kind) {
             return None;
         }
+        // Likewise, the control plane may have taken over the rendering, and with it the credentials.
+        if kind == Kind::Repository
+            && !matches!(item, Item::Delete(_))
+            && self.sync.inventory.lacks_repositories(&self.agent)
+        {
+            return None;
+        }
         if self.drop_if_too_late(key, item, object) {
             return None;
         }

@@ -230,8 +230,8 @@ impl Reason {
             }
             Self::UnknownOriginal => "restore the original, or confirm the deletion",
             Self::NotServed => {
-                "correct the option, the destination or the Secret. For a repository: add an agent with --repo-server-port to \
-                 --repo-server-agents"
+                "correct the option, the destination or the Secret. For a repository on a cluster with --repo-server-port: run \
+                 `tiphys agent upgrade NAME --rendering control-plane`"
             }
             Self::Ignored => "remove the label",
             Self::NotSelected => "correct the option or the labels",

@@ -65,9 +65,7 @@ pub(super) fn principal(settings: &principal_options::Settings) -> PrincipalOpti
         is_mapping_known: true,
         ignores_destinations: settings.sync.ignore_destinations,
         syncs_unscoped_repositories: settings.sync.unscoped_repositories,
-        rendered: Some(
-            settings.repo_server.iter().flat_map(|repo_server| repo_server.agents.clone()).collect(),
-        ),
+        rendered: Some(settings.repo_server.agents.clone()),
         tls,
         ca,
         proxy_tls: settings.proxy.as_ref().and_then(|proxy| secret(&proxy.identity)).cloned(),

@@ -21,7 +21,8 @@ pub(super) async fn prepare(
     reader: &Reader,
     cancel: &CancellationToken,
 ) -> Result<RepoServerConfig, Problem> {
-    let RepoServerSettings { agents, address, is_plaintext, ca, client_secret } = settings.clone();
+    let RepoServerSettings { agents, is_required, address, is_plaintext, ca, client_secret } =
+        settings.clone();
     let places = CredentialSources {
         chain: client_secret.clone().map(|name| FileOrSecret::Secret { name, keys: CERTIFICATE }),
         key: client_secret.map(|name| FileOrSecret::Secret { name, keys: KEY }),
@@ -43,6 +44,7 @@ pub(super) async fn prepare(
     }
     Ok(RepoServerConfig {
         agents,
+        is_required,
         dial: DialOptions::new(address.host, address.port, (!is_plaintext).then_some(tls)),
     })
 }
@@ -73,6 +75,7 @@ mod tests {
         let reader = Reader::new(client, "argocd", EventRecorder::default(), &Registry::new()).unwrap();
         let settings = RepoServerSettings {
             agents: Vec::new(),
+            is_required: true,
             address: "argocd-repo-server:8081".parse().unwrap(),
             is_plaintext: false,
             ca: None,

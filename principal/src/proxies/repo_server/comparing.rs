@@ -75,7 +75,7 @@ impl RepoServer {
         for source in &mut plan.sources {
             source.request.installation.clone_from(&plan.installation);
         }
-        self.client(&job.agent)?.render(&plan, &query).await
+        self.client()?.render(&plan, &query).await
     }
 }
 

@@ -18,7 +18,9 @@ pub(crate) fn register_unrendered_parents(
     let gauge = GaugeVec::new(Opts::new("tiphys_principal_unrendered_apps_of_apps", help), &["agent_name"])?;
     ScrapedGauges::register(registry, [gauge], move |gauges| {
         let [parents] = gauges else { return };
-        let Some(applications) = &applications else { return };
+        let Some(applications) = applications.as_ref().filter(|it| it.mapping.renders_for_any()) else {
+            return;
+        };
         for (agent, application) in applications.all() {
             let has_broken_child = Application::of(&application).condition(CHILD_WARNING).is_some();
             if has_broken_child && applications.mapping.renders_for(&agent) {

@@ -1,4 +1,4 @@
-//! Options for clusters without Git access.
+//! Options for rendering manifests at the control plane.
 
 use std::path::PathBuf;
 
@@ -7,10 +7,10 @@ use tiphys_core::process::options::{ArgoCdOptions, ArgoCdService, HostPort, Prob
 use tiphys_model::pattern::NamePattern;
 
 #[derive(Debug, Clone, Args)]
-#[command(next_help_heading = "Clusters without Git access")]
+#[command(next_help_heading = "Rendering at the control plane")]
 pub(crate) struct RepoServerOptions {
-    /// Render the manifests of these managed agents at the control plane, and delete the repository Secrets on their clusters: names,
-    /// globs or /regular expressions/, separated by commas
+    /// Treat these managed agents as if their cluster Secrets had the label tiphys.io/rendering=control-plane: names, globs or
+    /// /regular expressions/, separated by commas
     #[arg(long, env = "TIPHYS_PRINCIPAL_REPO_SERVER_AGENTS", value_name = "PATTERNS", value_delimiter = ',')]
     repo_server_agents: Vec<String>,
     /// Let gated rollouts compare manifests with the control plane's repo-server, even if --repo-server-agents names no agent
@@ -37,9 +37,10 @@ pub(crate) struct RepoServerOptions {
 
 #[derive(Debug, Clone)]
 pub struct RepoServerSettings {
-    /// The patterns for the agents whose manifests the principal renders. The list is empty if only rollouts use the
-    /// repo-server.
+    /// The patterns in `--repo-server-agents`.
     pub agents: Vec<NamePattern>,
+    /// See [`crate::RepoServerConfig::is_required`].
+    pub is_required: bool,
     pub address: HostPort,
     pub is_plaintext: bool,
     pub ca: Option<PathBuf>,
@@ -48,8 +49,8 @@ pub struct RepoServerSettings {
 }
 
 impl RepoServerOptions {
-    /// Checks the options for rendering manifests, and returns their settings, or `None` if nothing uses the repo-server.
-    pub(crate) fn check(self, argocd: &ArgoCdOptions) -> Result<Option<RepoServerSettings>, Problems> {
+    /// Checks the options for rendering manifests, and returns their settings.
+    pub(crate) fn check(self, argocd: &ArgoCdOptions) -> Result<RepoServerSettings, Problems> {
         let mut problems = Problems::default();
         let mut agents = Vec::new();
         for text in self.repo_server_agents.iter().map(|text| text.trim()).filter(|text| !text.is_empty()) {
@@ -73,13 +74,13 @@ impl RepoServerOptions {
         let address = address.parse::<HostPort>().map_err(|invalid| ("--argocd-name", invalid).into());
         let Some(address) = problems.ok_or_record(address) else { return Err(problems) };
         let settings = RepoServerSettings {
+            is_required: !agents.is_empty() || self.compare_rollout_manifests,
             agents,
             address,
             is_plaintext: self.repo_server_plaintext,
             ca: self.repo_server_ca_path,
             client_secret: self.repo_server_client_secret_name,
         };
-        let is_enabled = !settings.agents.is_empty() || self.compare_rollout_manifests;
-        problems.finish(|| Some(is_enabled.then_some(settings)))
+        problems.finish(|| Some(settings))
     }
 }

@@ -178,7 +178,7 @@ impl RepoServer {
     async fn render(&self, agent: &AgentName, original: &Object, query: &Query) -> Result<Answer, Error> {
         let plan = self.plan(agent, original, query)?;
         let began = Instant::now();
-        let answer = self.client(agent)?.render(&plan, query).await;
+        let answer = self.client()?.render(&plan, query).await;
         self.metrics.render_duration.observe(began.elapsed().as_secs_f64());
 
         let outage = if let Err(Error::Unavailable(why)) = &answer { Some(why.clone()) } else { None };

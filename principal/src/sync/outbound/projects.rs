@@ -16,7 +16,6 @@ use crate::metrics::Verb;
 use crate::routing::global_projects::Setting;
 use crate::routing::mapping::{Rule, project_of_repository};
 use crate::sync::SyncState;
-use crate::sync::spec::inventory::may_get_repositories;
 use crate::sync::spec::inventory::projects::names_in_cluster;
 
 /// A deleted global project stays in force until no AppProject was deleted for this long. If all AppProjects are deleted
@@ -150,7 +149,7 @@ impl Outbound {
                 self.ask_about_excluding_project(&agent, name);
             }
 
-            if !may_get_repositories(&agent) {
+            if !inventory.may_get_repositories(&agent) {
                 continue;
             }
             // An agent needs a repository only if it has the repository's project.

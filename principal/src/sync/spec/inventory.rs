@@ -46,15 +46,6 @@ use crate::sync::SyncState;
 /// agent has a session with another principal, which may have deleted the copy on purpose.
 const MISSING_DELAY: Duration = Duration::from_secs(10);
 
-/// Returns false for an agent that must never be sent the Secrets of repositories: one that stands in for its cluster's
-/// repo-server, and gets rendered manifests from the principal.
-///
-/// Normally `--repo-server-agents` excludes such an agent. This rule protects the credentials if a principal has lost
-/// that option. It is no rule of the mapping, so it deletes none of the agent's copies.
-pub(crate) fn may_get_repositories(agent: &Agent) -> bool {
-    !agent.has(Feature::Manifests)
-}
-
 /// The control plane's resources and agents, with the rules that say which agent gets which resource.
 #[derive(Debug)]
 pub(crate) struct Inventory {
@@ -221,7 +212,7 @@ impl Inventory {
             return false;
         }
         if kind == Kind::Repository {
-            return self.agents.get(agent).is_none_or(|agent| may_get_repositories(&agent));
+            return self.agents.get(agent).is_none_or(|agent| self.may_get_repositories(&agent));
         }
         if kind.info().counted == Counted::Keys {
             return self
@@ -230,6 +221,21 @@ impl Inventory {
                 .is_none_or(|agent| !agent.state::<SyncState>().has_declined(object.name()));
         }
         true
+    }
+
+    /// Returns false for an agent that must not be sent repository Secrets, whatever the mapping says: one that stands in for its
+    /// cluster's repo-server, and any while the labels of the cluster Secrets are unknown.
+    ///
+    /// This protects the credentials if a cluster Secret has lost its label, or a principal its `--repo-server-agents`. It is no
+    /// rule of the mapping, so it deletes none of the agent's copies.
+    pub(crate) fn may_get_repositories(&self, agent: &Agent) -> bool {
+        !agent.has(Feature::Manifests) && self.mapping.clusters.is_read()
+    }
+
+    /// Returns true if the agent's cluster has to do without repository Secrets, because either side is set up for rendering at
+    /// the control plane.
+    pub(crate) fn lacks_repositories(&self, agent: &Agent) -> bool {
+        agent.has(Feature::Manifests) || self.mapping.renders_for(&agent.name)
     }
 
     /// Returns the Applications, AppProjects, repositories and GPG keys that a managed agent must have copies of. The optional
@@ -335,7 +341,7 @@ impl Inventory {
         if kind == Kind::AppProject {
             self.windows.add_to(agent, &mut seen);
         }
-        if kind == Kind::AppProject && self.mapping.renders_for(&agent.name) {
+        if kind == Kind::AppProject && self.lacks_repositories(agent) {
             self.add_scoped_repositories(&mut seen);
         }
         hold.apply(&mut seen);

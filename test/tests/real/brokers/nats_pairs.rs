@@ -153,6 +153,7 @@ async fn cluster_without_git_gets_the_commit_of_its_rollout() {
     let port = free_address();
     fleet.repo_server = Some(RepoServerConfig {
         agents: vec![NamePattern::new(PRODUCTION).unwrap()],
+        is_required: true,
         dial: repo_server::dial_options(git.address).unwrap(),
     });
     fleet.repo_server_ports.insert(PRODUCTION.to_owned(), port);

@@ -2,6 +2,7 @@
 
 mod checks;
 mod fleet_wide;
+mod label_of_cluster;
 mod monorepo;
 mod rollout_diff;
 mod stale;
@@ -47,6 +48,7 @@ async fn without_git(fleet: &mut Fleet, agents: &[&str]) -> RepoServer {
         RepoServer::start(Repository::default(), fleet.server_tls(Policy::default()).unwrap()).await.unwrap();
     fleet.repo_server = Some(RepoServerConfig {
         agents: agents.iter().map(|name| NamePattern::new(name).unwrap()).collect(),
+        is_required: true,
         dial: repo_server::dial_options(git.address).unwrap(),
     });
     fleet.repo_server_ports = agents.iter().map(|name| ((*name).to_owned(), free_address())).collect();
@@ -187,7 +189,7 @@ async fn named_cluster_loses_its_credentials_and_gets_none() {
     stage.restart_agent(async |_| {}).await;
     stage.fleet.create(SHOP, APP).await;
     Fleet::until("the remedy", async || {
-        stage.error(polled(APP)).await.contains("--repo-server-agents").then_some(())
+        stage.error(polled(APP)).await.contains("agent upgrade shop --rendering control-plane").then_some(())
     })
     .await;
     add_repository(&stage.fleet, "later").await;

@@ -36,7 +36,7 @@ async fn argocd_agent_gets_no_credentials_but_a_remedy() {
     let _agent = Raw::connect_as(&stage.fleet, SHOP, tiphys_model::Mode::Managed, None).await;
     let answer = stage.explain("Repository", "git").await;
     assert_eq!(answer["belongs"], false);
-    assert!(answer["notes"].to_string().contains("remove it from the principal's option"), "{answer}");
+    assert!(answer["notes"].to_string().contains("--rendering control-plane"), "{answer}");
 }
 
 async fn held() -> (rollout_stage::Stage, RepoServer) {
