@@ -14,6 +14,7 @@ pub(crate) mod facts;
 pub(crate) mod outages;
 pub(crate) mod overlay;
 pub(crate) mod quiet;
+pub(crate) mod rendering_gaps;
 pub(crate) mod shared_branches;
 pub(crate) mod substitute;
 pub(crate) mod unwritten;

@@ -203,6 +203,8 @@ pub const CLUSTER_UNREACHABLE: &str = "ClusterUnreachableError";
 pub const CONTROLLER_STALLED: &str = "ControllerStalledError";
 /// The type of the condition with which Argo CD reports an invalid destination, or a spec that its AppProject forbids.
 pub const INVALID_SPEC: &str = "InvalidSpecError";
+/// The type of the condition with which Argo CD reports that it cannot render or compare the manifests of an Application.
+pub const COMPARISON_ERROR: &str = "ComparisonError";
 
 /// The type of the condition on an agent's Application that the control plane's own application controller has handled, too.
 pub const DUPLICATE_CONTROLLER: &str = "DuplicateControllerError";

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tiphys_model::argocd::Application;
-use tiphys_model::argocd::overlay::{Notice, NoticeText};
+use tiphys_model::argocd::overlay::{Notice, NoticeText, Reported};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Kind, Mode, Object};
 use tiphys_rules::dependencies::is_dependent;
@@ -13,6 +13,7 @@ use super::destinations::Destinations;
 use super::duplicate_controller::DuplicateController;
 use super::outages::Outages;
 use super::overlay::{Delivery, Facts, Link};
+use super::rendering_gaps;
 use super::shared_branches::SharedBranches;
 use crate::fleet::sessions::Agent;
 use crate::sync::deletion::delays;
@@ -52,12 +53,18 @@ impl FactSources {
         if agent.as_ref().is_some_and(|agent| agent.remote_session().is_some()) {
             return None;
         }
-        Some(self.of_application(&name, agent.as_deref(), stored))
+        let mut facts = self.of_application(&name, agent.as_deref(), stored);
+        if let Some(agent) = agent.filter(|_| facts.serves_agent) {
+            let reported = Reported(stored.status.clone());
+            facts.notices.extend(rendering_gaps::notices(&self.inventory, &agent, stored, &reported));
+        }
+        Some(facts)
     }
 
     /// With [`Link::NoAgent`], these facts only remove what an overlay has left from the time with an agent.
     fn without_agent(&self, stored: &Object, link: Link) -> Facts {
-        let mut notices = vec![(Notice::PinnedByRollout, None)];
+        let ended = [Notice::PinnedByRollout, Notice::MissingCredentials, Notice::MissingPlugin];
+        let mut notices = Vec::from(ended.map(|notice| (notice, None)));
         notices.extend(self.duplicates.notice(stored));
         Facts { link, notices, ..Facts::default() }
     }
@@ -75,6 +82,8 @@ impl FactSources {
             (Notice::DeletionInProgress, is_deleted.then(|| BEING_DELETED.to_owned())),
         ];
         facts.notices.extend(notices.map(|(notice, message)| (notice, message.map(NoticeText::from))));
+        let reported = Reported(copy.status.clone());
+        facts.notices.extend(rendering_gaps::notices(&self.inventory, agent, stored, &reported));
         facts
     }
 

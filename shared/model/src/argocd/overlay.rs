@@ -245,6 +245,10 @@ pub enum Notice {
     DeletionInProgress,
     PinnedByRollout,
     DuplicateController,
+    /// The cluster cannot read a repository whose Secret it does not get.
+    MissingCredentials,
+    /// The cluster's repo-server lacks the Application's plugin.
+    MissingPlugin,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -69,13 +69,15 @@ impl FailureKind {
 }
 
 impl Notice {
-    pub(super) const ALL: [Self; 6] = [
+    pub(super) const ALL: [Self; 8] = [
         Self::SharedHydratorBranch,
         Self::IgnoredDependencies,
         Self::DeletionHeld,
         Self::DeletionInProgress,
         Self::PinnedByRollout,
         Self::DuplicateController,
+        Self::MissingCredentials,
+        Self::MissingPlugin,
     ];
 
     /// Returns the type of the condition and, if agents use that type, too, the opening that tells the principal's from theirs.
@@ -87,6 +89,8 @@ impl Notice {
             Self::DeletionInProgress => ("DeletionInProgress", ""),
             Self::PinnedByRollout => (HELD_BY_ROLLOUT, ""),
             Self::DuplicateController => (DUPLICATE_CONTROLLER, ""),
+            Self::MissingCredentials => ("MissingCredentialsWarning", ""),
+            Self::MissingPlugin => ("MissingPluginWarning", ""),
         }
     }
 }
