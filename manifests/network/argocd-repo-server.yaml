@@ -1,5 +1,5 @@
-# Admits the principal to the control plane's repo-server, which Argo CD's own NetworkPolicy keeps to its components. Needed with
-# --repo-server-agents or --compare-rollout-manifests:
+# Admits the principal to the control plane's repo-server, which Argo CD's own NetworkPolicy keeps to its components. Needed for
+# rendering at the control plane, and with --compare-rollout-manifests:
 #
 #   kubectl apply --namespace argocd -f manifests/network/argocd-repo-server.yaml
 #

@@ -148,8 +148,8 @@ networkPolicy:
   # Admits this pod to Argo CD's Redis. auto: if Helm finds Argo CD's own NetworkPolicy for Redis, or cannot look, as with
   # `helm template` and in an Application. Where Redis has none, the policy shuts out other clients, such as Prometheus.
   argocdRedis: auto
-  # Admits this pod to Argo CD's repo-server. auto: if the principal renders manifests, and Helm finds Argo CD's own NetworkPolicy
-  # for the repo-server. With `helm template` and in an Application, it finds none.
+  # Admits this pod to Argo CD's repo-server. auto: if Helm finds Argo CD's own NetworkPolicy for the repo-server, so that no
+  # other client is shut out. With `helm template` and in an Application, it finds none.
   argocdRepoServer: auto
   # Peers that may scrape metrics.
   metricsFrom:

@@ -12,7 +12,7 @@
 {{- if ne (toString .Values.replicas) "auto" }}{{ int .Values.replicas }}{{ else if .Values.host }}2{{ else }}1{{ end -}}
 {{- end }}
 
-{{- /* Not empty if the principal renders manifests. */ -}}
+{{- /* Not empty if an option needs the repo-server. Otherwise only the label of a cluster Secret can, at any time. */ -}}
 {{- define "tiphys-principal.usesRepoServer" -}}
 {{- $compares := eq (include "tiphys-principal.param" (list . "principal.compare-rollout-manifests")) "true" -}}
 {{- if or $compares (include "tiphys-principal.param" (list . "principal.repo-server-agents")) }}true{{ end -}}

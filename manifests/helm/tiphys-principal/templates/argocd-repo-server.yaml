@@ -1,9 +1,12 @@
 {{- $repoServer := printf "%s-repo-server" (include "tiphys-principal.argoCDName" .) -}}
 {{- /* helm upgrade --reuse-values ignores the defaults of values.yaml. */ -}}
 {{- $wanted := dig "argocdRepoServer" "auto" .Values.networkPolicy | toString -}}
-{{- if and (eq $wanted "auto") .Values.networkPolicy.enabled (include "tiphys-principal.usesRepoServer" .) -}}
+{{- $isAskedFor := or (eq $wanted "true") (include "tiphys-principal.usesRepoServer" .) -}}
+{{- /* Where a policy limits the repo-server's ingress already, a second one shuts nobody out. */ -}}
+{{- if and (eq $wanted "auto") .Values.networkPolicy.enabled -}}
 {{- range (lookup "networking.k8s.io/v1" "NetworkPolicy" .Release.Namespace "").items -}}
-{{- if eq (dig "spec" "podSelector" "matchLabels" "app.kubernetes.io/name" "" .) $repoServer -}}
+{{- $limitsIngress := has "Ingress" (dig "spec" "policyTypes" list .) -}}
+{{- if and $limitsIngress (eq (dig "spec" "podSelector" "matchLabels" "app.kubernetes.io/name" "" .) $repoServer) -}}
 {{- $wanted = "true" -}}
 {{- end -}}
 {{- end -}}
@@ -30,9 +33,11 @@ spec:
               - {{ include "tiphys-principal.argoCDPods" (list . "server" "application-controller" "applicationset-controller" "notifications-controller") }}
       ports:
         - {port: 8081, protocol: TCP}
+    {{- if $isAskedFor }}
     # Its metrics.
     - from:
         - namespaceSelector: {}
       ports:
         - {port: 8084, protocol: TCP}
+    {{- end }}
 {{- end }}

@@ -72,13 +72,19 @@ spec:
       ports:
         - {port: peers, protocol: TCP}
     {{- end }}
-    {{- if include "tiphys-principal.usesRepoServer" . }}
+    {{- if or (include "tiphys-principal.usesRepoServer" .) (include "tiphys-principal.param" (list . "principal.repo-server-address")) }}
     # The repo-server, in any namespace. Its pods have the port 8081, whichever its Service has.
     - ports:
         {{- $address := include "tiphys-principal.param" (list . "principal.repo-server-address") | default ":8081" }}
         {{- range list "8081" (splitList ":" $address | last) | uniq }}
         - {port: {{ . }}, protocol: TCP}
         {{- end }}
+    {{- else }}
+    # The repo-server, for clusters whose manifests the control plane renders.
+    - to:
+        {{- include "tiphys-principal.argoCD" (list . "repo-server") | nindent 8 }}
+      ports:
+        - {port: 8081, protocol: TCP}
     {{- end }}
     {{- with include "tiphys-principal.param" (list . "principal.ha-peer-address") }}
     # The other site.

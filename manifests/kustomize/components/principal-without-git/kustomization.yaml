@@ -1,4 +1,4 @@
-# Lets the principal reach the repo-server. Set principal.repo-server-agents, and apply manifests/network/argocd-repo-server.yaml.
+# Lets the principal reach a repo-server in any namespace. The base reaches only the one in its own.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
