@@ -86,7 +86,8 @@ async fn added_cluster_gets_labels_and_starts_without_token() {
     let (_principal, port) = operator.control.principal();
     let add = format!("agent add edge-1 --server localhost:{port}");
     assert_eq!(operator.run(&format!("{add} --label a!b=c")).await.code, Some(2));
-    let added = operator.does(&format!("{add} --label env=test,zone=3 -o json")).await.stdout;
+    let labelled = format!("{add} --label env=test,zone=3 --rendering control-plane -o json");
+    let added = operator.does(&labelled).await.stdout;
     let added: Value = serde_json::from_str(&added).unwrap();
     assert_eq!(added["server"], format!("localhost:{port}"));
 
@@ -100,6 +101,7 @@ async fn added_cluster_gets_labels_and_starts_without_token() {
     let secret = operator.secret(&operator.control, "cluster-edge-1").await;
     assert_eq!(secret.labels()["env"], "test");
     assert_eq!(secret.labels()["zone"], "3");
+    assert_eq!(secret.labels()["tiphys.io/rendering"], "control-plane");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
