@@ -14,6 +14,7 @@ mod controller;
 mod edge;
 mod finding;
 mod gather;
+mod impersonation;
 mod material;
 mod options;
 pub(super) mod permissions;

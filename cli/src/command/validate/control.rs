@@ -7,11 +7,14 @@ use tiphys_admin::held_deletion::{CONFIG_MAP, HeldDeletion, LISTING, Listing, Re
 use tiphys_core::security::blocklist::Revoked;
 use tiphys_core::security::pki::{Certificate, Usage};
 use tiphys_kube::pod_status::Outlook;
-use tiphys_model::argocd::{Application, HydratedBranch, ProjectSpec, label};
+use tiphys_model::argocd::{
+    Application, HydratedBranch, ProjectSpec, Source, annotation, label, normalize_git_url,
+};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::pattern::NamePattern;
-use tiphys_model::text::without_credentials;
+use tiphys_model::text::{counted, without_credentials};
 use tiphys_model::{AgentName, Kind, Object};
+use tiphys_principal::routing::repositories::{RepositorySecret, patch_with_project};
 use tiphys_principal::routing::{Destination, Mapping, Rule};
 use tiphys_rules::rollouts::policy::Rollout;
 
@@ -25,7 +28,7 @@ use super::snapshot::{ControlPlane, NAMESPACES, is_repository};
 use super::{admission, argocd_components, clusters, connections, controller, remedy, versions, without_git};
 use crate::operator::argocd::{CONTROLLER, SERVER};
 use crate::operator::installation::Part;
-use crate::operator::names;
+use crate::operator::{names, shell};
 
 const CA: SecretRemedies = SecretRemedies {
     make: "pki init --only-first-ca",
@@ -65,7 +68,9 @@ pub(super) fn check(control: &ControlPlane, now: Timestamp) -> Vec<Finding> {
     controller::check(&mut findings, control);
     without_git::check_apps_of_apps(&mut findings, control);
     versions::check_fleet(&mut findings, control);
+    without_git::check_labels(&mut findings, control);
     check_repositories(&mut findings, control);
+    check_autonomous_repositories(&mut findings);
     check_rollouts(&mut findings);
     check_rollout_projects(&mut findings);
     check_held_deletions(&mut findings);
@@ -501,11 +506,57 @@ fn check_repositories(findings: &mut Findings<'_>, control: &ControlPlane) {
                 Check::RepositoryProject,
                 format!("repository Secret {namespace}/{name} names no AppProject: no cluster gets it, so they cannot read a private repository"),
                 format!(
-                    r#"kubectl -n {namespace} patch secret {name} --patch '{{"stringData":{{"project":"PROJECT"}}}}'; or start the principal with --sync-unscoped-repositories; or, if no cluster needs it, give it the label {}=true"#,
+                    "{}; or have the control plane render, with `tiphys agent upgrade NAME --rendering control-plane`; or start the \
+                     principal with --sync-unscoped-repositories; or, if no cluster needs it, give it the label {}=true",
+                    patch_with_project(&format!("kubectl -n {namespace}"), name, "PROJECT"),
                     label::IGNORE_SYNC
                 ),
             );
         }
+    }
+}
+
+/// Warns of the repositories of autonomous Applications for which the control plane has no Secret. Argo CD's server resolves the
+/// revision of a sync itself, with the control plane's credentials. Whether a repository is private is unknown here.
+fn check_autonomous_repositories(findings: &mut Findings<'_>) {
+    let facts = findings.facts;
+    // Without this Secret, no server of Argo CD can run.
+    let Some(secrets) = facts.secrets.as_ref().filter(|all| all.contains_key("argocd-secret")) else {
+        return;
+    };
+    let repositories = secrets.values().filter(|secret| is_repository(secret));
+    let repositories: Vec<Object> =
+        repositories.filter_map(|secret| serde_json::from_value(serde_json::json!(secret)).ok()).collect();
+    let repositories: Vec<_> = repositories.iter().filter_map(RepositorySecret::read).collect();
+
+    let mut unknown: BTreeMap<&str, Affected> = BTreeMap::new();
+    let copies = facts.applications.iter().flatten().filter(|application| {
+        application.source_uid().is_some() && application.annotation(annotation::PRINCIPAL_UID).is_none()
+    });
+    for copy in copies {
+        let urls: BTreeSet<&str> =
+            Application::of(copy).spec().sources().iter().map(Source::repo_url).collect();
+        for url in urls {
+            let normalized = normalize_git_url(url);
+            if !url.is_empty() && !repositories.iter().any(|secret| secret.is_for(&normalized)) {
+                unknown.entry(url).or_default().add(copy);
+            }
+        }
+    }
+    for (url, Affected { count, example }) in unknown {
+        let url = without_credentials(url);
+        findings.warn(
+            Check::AutonomousRepository,
+            format!(
+                "the control plane has no Secret for {url}, the repository of {}, for example {example}: if it is private, a sync that \
+                 is started at the control plane fails",
+                counted(count, "autonomous Application")
+            ),
+            format!(
+                "run `argocd repo add {}` with credentials that may read it, or with none if it is public; or sync only on the cluster",
+                shell::quoted(&url)
+            ),
+        );
     }
 }
 

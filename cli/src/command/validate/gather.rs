@@ -91,6 +91,7 @@ pub(super) async fn edge(site: &Site, own: &OwnOptions, dial: Option<&BusOptions
         needs.extend(permissions::of_catalog(Part::Agent));
     }
     permissions::check(site, &installation, needs, &mut facts).await;
+    facts.may_impersonate = super::impersonation::review(site, &facts).await;
 
     if let Some(namespace) = options.runner.as_ref().and_then(RunnerAddress::namespace)
         && namespace != site.namespace
@@ -299,8 +300,9 @@ fn addresses(service: &Service) -> impl Iterator<Item = String> {
 
 /// Has each running principal or agent try its connections to Argo CD, and records the results.
 async fn add_probes(site: &Site, part: Part, facts: &mut Facts) {
-    let ask =
-        async |process: ApiClient| Ok(process.with_long_timeout().get::<Vec<Probe>>(probes::PATH).await?);
+    let path =
+        if super::without_git::has_labelled_cluster(facts) { probes::WITH_REPO_SERVER } else { probes::PATH };
+    let ask = async |process: ApiClient| Ok(process.with_long_timeout().get::<Vec<Probe>>(path).await?);
     let answers: Vec<Result<Vec<Probe>, Failure>> = match ApiClient::of_each(site, part).await {
         Ok(processes) => join_all(processes.into_iter().map(ask)).await,
         Err(failure) => vec![Err(failure)],

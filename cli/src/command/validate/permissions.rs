@@ -208,7 +208,11 @@ impl Need {
 }
 
 /// Asks the API server whether the ServiceAccount `user` has a permission, or for `None` whether the current user has it.
-async fn may(site: &Site, attributes: ResourceAttributes, user: Option<String>) -> Result<bool, kube::Error> {
+pub(super) async fn may(
+    site: &Site,
+    attributes: ResourceAttributes,
+    user: Option<String>,
+) -> Result<bool, kube::Error> {
     let resource_attributes = Some(attributes);
     if user.is_none() {
         let spec = SelfSubjectAccessReviewSpec { resource_attributes, ..Default::default() };

@@ -1,9 +1,12 @@
 //! Checks a cluster without Git access, for which principal, agent and Argo CD's controller must all be set up.
 
+use clap::ValueEnum as _;
+use k8s_openapi::api::core::v1::Secret;
 use tiphys_agent::options::Settings;
 use tiphys_core::process::options::ArgoCdService::RepoServer;
-use tiphys_model::argocd::{Application, ProjectSpec, ResourceStatus};
+use tiphys_model::argocd::{Application, ProjectSpec, ResourceStatus, label};
 use tiphys_model::object::ObjectExt as _;
+use tiphys_model::rendering::Rendering;
 use tiphys_model::text::{counted, joined};
 use tiphys_model::versions::MinorVersion;
 use tiphys_model::{AgentName, Mode};
@@ -15,15 +18,41 @@ use super::controller::applications_of_agents;
 use super::finding::{Affected, Findings};
 use super::snapshot::{ControlPlane, Facts, PARAMS, REPO_SERVER_ADDRESS, is_repository};
 use super::versions::SAME_VERSION;
-use crate::operator::argocd::{CONTROLLER, Component, REPO_SERVER};
+use crate::operator::argocd::{self, CONTROLLER, Component, REPO_SERVER};
 
 /// The name of the Service in front of the agent's port for manifests.
 const SERVICE: &str = "argocd-agent-agent-repo-server";
 /// The first version of Argo CD that checks an AppProject's `sourceIntegrity`.
 const CHECKS_INTEGRITY_SINCE: MinorVersion = MinorVersion { major: 3, minor: 5 };
 
-/// Reports the Applications that deploy other Applications to a cluster which `--repo-server-agents` names. It needs only the
-/// control plane, so it finds them while the cluster still has its own repo-server.
+fn rendering_label(secret: &Secret) -> Option<&str> {
+    argocd::label(&secret.metadata, label::RENDERING)
+}
+
+/// Returns true if a cluster Secret has the control plane render manifests, for which the principal needs the repo-server.
+pub(super) fn has_labelled_cluster(facts: &Facts) -> bool {
+    let mut values = facts.secrets.iter().flatten().filter_map(|(_, secret)| rendering_label(secret));
+    values.any(|value| value == Rendering::ControlPlane.as_str())
+}
+
+/// Reports each cluster Secret whose label `tiphys.io/rendering` has an unknown value, which counts as `cluster`.
+pub(super) fn check_labels(findings: &mut Findings<'_>, control: &ControlPlane) {
+    for (name, secret, agent) in control.cluster_secrets() {
+        if let Some(agent) = agent
+            && let Some(value) = rendering_label(secret)
+            && Rendering::from_str(value, false).is_err()
+        {
+            findings.error(
+                Check::RepoServerMismatch,
+                format!("cluster Secret {name} has the label {}={value}, which is neither cluster nor control-plane", label::RENDERING),
+                format!("tiphys agent upgrade {agent} --rendering control-plane | sh; or remove the label"),
+            );
+        }
+    }
+}
+
+/// Reports the Applications that deploy other Applications to a cluster whose manifests the control plane renders. It needs only
+/// the control plane, so it finds them while the cluster still has its own repo-server.
 pub(super) fn check_apps_of_apps(findings: &mut Findings<'_>, control: &ControlPlane) {
     let mapping = control.mapping();
     let mut parents = Affected::default();
@@ -40,26 +69,30 @@ pub(super) fn check_apps_of_apps(findings: &mut Findings<'_>, control: &ControlP
         findings.error(
             Check::ChildrenNotRendered,
             format!("clusters without Git access get child Applications from {}, for example {example}; such children neither deploy nor heal", counted(count, "Application")),
-            "create the children at the control plane, as with an ApplicationSet, or keep the cluster's own repo-server",
+            "create the children at the control plane, as with an ApplicationSet, or run `tiphys agent upgrade NAME --rendering cluster | sh`",
         );
     }
 }
 
 /// Checks that principal and agent agree on whether the control plane renders the manifests of the agent `name`. If it
 /// does, the cluster's Argo CD must get them from the agent, and needs no credentials for Git. Nothing is checked for an
-/// autonomous agent, or if the principal's options are unknown.
+/// autonomous agent, or if the principal's choice is unknown.
 pub(super) fn check(
     findings: &mut Findings<'_>,
     name: &AgentName,
     options: &Settings,
     control: &ControlPlane,
 ) {
-    // If the principal's options are unknown, the control plane's findings say why.
-    let Some(rendered) = &control.options.rendered else { return };
-    if options.mode != Mode::Managed {
+    let mapping = control.mapping();
+    let principal_renders = mapping.renders_for(name);
+    // If the principal's options or the cluster Secrets are unknown, the control plane's findings say why.
+    let is_known =
+        principal_renders || (control.options.rendered.is_some() && control.facts.secrets.is_some());
+    if options.mode != Mode::Managed || !is_known {
         return;
     }
-    let principal_renders = rendered.iter().any(|pattern| pattern.matches(name.as_str()));
+    let switch =
+        |rendering: Rendering| format!("tiphys agent upgrade {name} --rendering {} | sh", rendering.as_str());
     let server = repo_server_address(findings.facts);
 
     match &options.repo_server {
@@ -72,13 +105,20 @@ pub(super) fn check(
         Some(_) => findings.error(
             Check::RepoServerMismatch,
             format!("the agent has --repo-server-port, but the principal renders no manifests for {name}"),
-            format!("add {name} to the principal's --repo-server-agents"),
+            switch(Rendering::ControlPlane),
         ),
-        None if principal_renders => findings.error(
-            Check::RepoServerMismatch,
-            format!("the principal's --repo-server-agents names {name}, so its cluster gets no repository Secrets, but the agent serves no manifests"),
-            "start the agent with --repo-server-port 8081, or remove it from the principal's option",
-        ),
+        None if principal_renders => {
+            let cause = if mapping.is_in_repo_server_agents(name) {
+                format!("the principal's --repo-server-agents names {name}")
+            } else {
+                format!("the cluster Secret of {name} has the label {}", label::RENDERING)
+            };
+            findings.error(
+                Check::RepoServerMismatch,
+                format!("{cause}, so its cluster gets no repository Secrets, but the agent serves no manifests"),
+                switch(Rendering::ControlPlane),
+            );
+        }
         None if RepoServer.is_served_by_tiphys(server) => findings.error(
             Check::RepoServerAddress,
             format!("Argo CD's controller asks {server} for manifests, but the agent has no --repo-server-port"),

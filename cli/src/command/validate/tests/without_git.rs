@@ -107,3 +107,71 @@ async fn versions_of_controller_and_repo_server_are_compared() {
         assert!(found.iter().zip(expected).all(|(found, start)| found.starts_with(start)), "{found:?}");
     }
 }
+
+#[tokio::test]
+async fn label_of_the_cluster_secret_is_checked() {
+    let world = sound().await;
+    let label = |value: Value| {
+        Change(
+            Control,
+            "secret",
+            "cluster-edge-1",
+            json!({"metadata": {"labels": {"tiphys.io/rendering": value}}}),
+        )
+    };
+    let agent = with_options(&["--repo-server-port=8081"], &AGENT);
+    for (act, expected) in [
+        (label(json!("cluster")), None),
+        (label(json!("controlplane")), Some("neither cluster nor control-plane")),
+        (label(json!("control-plane")), Some("has the label tiphys.io/rendering, so")),
+        (Change(Edge, "deployment", "argocd-agent-agent", agent), None),
+        (label(Value::Null), Some("renders no manifests for edge-1")),
+    ] {
+        world.act(act).await;
+        let found = findings_of(&world, "repo-server-mismatch").await;
+        assert_eq!(found.len(), usize::from(expected.is_some()), "{expected:?}: {found:?}");
+        assert!(found.iter().zip(expected).all(|(found, text)| found.contains(text)), "{found:?}");
+    }
+}
+
+#[tokio::test]
+async fn repository_of_an_autonomous_application_is_named() {
+    let world = sound().await;
+    let copy = application(json!({tiphys_model::argocd::annotation::SOURCE_UID: "1"}));
+    world.act(Create(Control, "application", copy)).await;
+    world.act(Create(Control, "secret", secret("argocd-secret", "Opaque", &json!({})))).await;
+    let found = findings_of(&world, "autonomous-repository").await;
+    assert!(found.len() == 1 && found[0].contains("https://example.com/r"), "{found:?}");
+
+    let mut template = secret("git", "Opaque", &json!({"url": b64(b"https://example.com")}));
+    template["metadata"]["labels"] = json!({"argocd.argoproj.io/secret-type": "repo-creds"});
+    world.act(Create(Control, "secret", template)).await;
+    assert_eq!(findings_of(&world, "autonomous-repository").await, [""; 0]);
+}
+
+#[tokio::test]
+async fn sync_impersonation_without_permission_is_named() {
+    let world = sound().await;
+    let mut project = project();
+    project["spec"]["destinationServiceAccounts"] =
+        json!([{"server": "*", "namespace": "*", "defaultServiceAccount": "ci:deployer"}]);
+    world.act(Create(Edge, "project", project)).await;
+    let mut copy = application(json!({}));
+    copy["metadata"]["namespace"] = json!("argocd");
+    world.act(Create(Edge, "application", copy)).await;
+    assert_eq!(findings_of(&world, "sync-impersonation").await, [""; 0]);
+
+    let mut settings = named("ConfigMap", "argocd-cm");
+    settings["data"] = json!({"application.sync.impersonation.enabled": "true"});
+    world.act(Create(Control, "ConfigMap", settings)).await;
+    let own = OwnOptions::default();
+    let control = gather::control_plane(&world.control, &own).await.unwrap();
+    let mut edge = gather::edge(&world.edge, &own, None).await.unwrap();
+    for (may_impersonate, expected) in [(Some(true), 0), (Some(false), 1), (None, 1)] {
+        edge.facts.may_impersonate = may_impersonate;
+        let mut found = judge(&control, Some(&edge), clock::now());
+        found.retain(|finding| finding.check.id() == "sync-impersonation");
+        assert_eq!(found.len(), expected, "{found:?}");
+        assert!(found.iter().all(|it| it.remedy.contains("--resource-name deployer ")), "{found:?}");
+    }
+}
