@@ -57,7 +57,7 @@ check_bare_cluster() {
   [ "$(controller_image) $(settings)" = 'argocd:v1 installationID resource.exclusions' ]
 
   refuses "would remove the cluster's Argo CD" release "${values[@]}"
-  namespace=beside refuses "an Argo CD in the namespace $namespace" release "${with_argocd[@]}" --set fullnameOverride=second
+  refuses "an Argo CD in the namespace $namespace" release "${with_argocd[@]}" --set fullnameOverride=second --namespace beside
   helm install second $chart --namespace "$namespace" "${with_argocd[@]}" --set fullnameOverride=second >/dev/null
   helm uninstall second --namespace "$namespace" >/dev/null
   [ "$(controller_image)" = argocd:v1 ]

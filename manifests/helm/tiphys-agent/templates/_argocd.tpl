@@ -112,7 +112,10 @@ true
 {{- include "tiphys-agent.argocd.fromRegistry" (list . $image) -}}
 {{- end }}
 
-{{- /* The labels that select the pods of a component, such as "redis". They are immutable. */ -}}
+{{- /*
+The labels that select the pods of a component, such as "redis". They are immutable, so an Application that is told to install
+Argo CD by mistake cannot replace the workloads of the cluster's own. Services select by the name alone, and keep working then.
+*/ -}}
 {{- define "tiphys-agent.argocd.selector" -}}
 app.kubernetes.io/name: argocd-{{ . }}
 tiphys.io/argocd: agent-chart
@@ -246,5 +249,4 @@ metadata:
     {{- with (last .).serviceAccountAnnotations }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
-automountServiceAccountToken: false
 {{- end }}

@@ -60,9 +60,9 @@ metadata:
   {{- include "tiphys-agent.argocd.metadata" (list . "metrics") | nindent 2 }}
 spec:
   selector:
-    {{- include "tiphys-agent.argocd.selector" $component | nindent 4 }}
+    app.kubernetes.io/name: argocd-application-controller
   ports:
-    - {name: metrics, port: 8082, targetPort: metrics, protocol: TCP}
+    - {name: metrics, port: 8082, protocol: TCP}
 {{- if .Values.rbac.create }}
 {{- /* Another Argo CD in the cluster has a ClusterRole of the usual name. */}}
 {{- $role := printf "%s-application-controller" (include "tiphys-agent.name" .) }}

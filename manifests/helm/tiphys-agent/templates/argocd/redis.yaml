@@ -53,9 +53,9 @@ metadata:
   {{- $metadata | nindent 2 }}
 spec:
   selector:
-    {{- include "tiphys-agent.argocd.selector" "redis" | nindent 4 }}
+    app.kubernetes.io/name: argocd-redis
   ports:
-    - {name: tcp-redis, port: 6379, targetPort: redis, protocol: TCP}
+    - {name: tcp-redis, port: 6379, protocol: TCP}
 {{- if .Values.rbac.create }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

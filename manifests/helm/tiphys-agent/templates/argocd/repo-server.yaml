@@ -97,10 +97,10 @@ metadata:
   {{- $metadata | nindent 2 }}
 spec:
   selector:
-    {{- include "tiphys-agent.argocd.selector" "repo-server" | nindent 4 }}
+    app.kubernetes.io/name: argocd-repo-server
   ports:
-    - {name: server, port: 8081, targetPort: server, protocol: TCP}
-    - {name: metrics, port: 8084, targetPort: metrics, protocol: TCP}
+    - {name: server, port: 8081, protocol: TCP}
+    - {name: metrics, port: 8084, protocol: TCP}
 {{- if .Values.networkPolicy.enabled }}
 ---
 apiVersion: networking.k8s.io/v1
