@@ -1,4 +1,4 @@
-# The agent of each cluster with the label platform=git, see docs/src/upgrade-agents.md. To upgrade, change targetRevision.
+# The agent and the Argo CD of each cluster with the label platform=git, see docs/src/upgrade-agents.md.
 apiVersion: argoproj.io/v1alpha1
 kind: ApplicationSet
 metadata: {name: tiphys-agent, namespace: argocd}
@@ -9,7 +9,7 @@ spec:
     - clusters:
         selector:
           matchLabels: {platform: git}
-  # The agent must keep running if this ApplicationSet, or the label of its cluster, is deleted.
+  # Both must keep running if this ApplicationSet, or the label of its cluster, is deleted.
   syncPolicy: {preserveResourcesOnDeletion: true}
   template:
     metadata:
@@ -23,20 +23,24 @@ spec:
         targetRevision: 0.3.0
         helm:
           releaseName: tiphys-agent
-          # These replace all values of the Helm release. The agent has its certificate, so it needs no join token.
+          # These replace all values of the Helm release. `tiphys agent values` prints yours; keep resourceProxy.rules.
           valuesObject:
             image: {repository: registry.example.com/tiphys}
             params:
               agent.mode: managed
               agent.server.address: principal.example.com
               agent.destination-based-mapping: true
+              agent.sync-settings: true
+            argocd:
+              # Set this to false for clusters that have their own Argo CD.
+              install: true
+              image: quay.io/argoproj/argocd:v3.4.3
             rbac: {scope: cluster}
             resourceProxy:
               role: read
-              # With these, the control plane can repair Argo CD's application controller, which cannot repair itself.
+              # With this, the control plane can repair Argo CD's application controller, which cannot repair itself.
               rules:
                 - {apiGroups: [apps], resources: [statefulsets], resourceNames: [argocd-application-controller], verbs: [patch]}
-                - {apiGroups: [""], resources: [pods], resourceNames: [argocd-application-controller-0], verbs: [delete]}
       destination: {name: "{{.name}}", namespace: argocd}
       syncPolicy:
         automated: {prune: true, selfHeal: true}

@@ -4,9 +4,7 @@ apiVersion: argoproj.io/v1alpha1
 kind: AppProject
 metadata: {name: platform, namespace: argocd}
 spec:
-  sourceRepos:
-    - registry.example.com/charts
-    - https://github.com/argoproj/argo-cd
+  sourceRepos: [registry.example.com/charts]
   # The runner and the catalog have namespaces of their own.
   destinations:
     - {name: "*", namespace: "*"}

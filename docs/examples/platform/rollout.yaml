@@ -1,4 +1,4 @@
-# Gates each edit of the two ApplicationSets, see docs/src/upgrade-agents.md.
+# Gates each edit of the ApplicationSet, see docs/src/upgrade-agents.md.
 apiVersion: tiphys.io/v1alpha1
 kind: ProgressiveRollout
 metadata: {name: platform, namespace: argocd}
