@@ -7,6 +7,7 @@
 //! entry of a list, and stay where they are used:
 //!
 //! - `ignored_pauses` of `operator::agent_states::AgentRow` has a default, because principals of c12f8e6 do not send it.
+//! - `command::agents::argocd_manifests` serves the flag of that name, which scripts for 0.2.0 pass to `agent add`.
 //! - `command::explain::find_answer` computes the answer itself if no principal gives one. Principals of c12f8e6 lack
 //!   `/api/explain`.
 //! - `operator::status::read_report` reads a principal's metrics if its `/api/fleet` lacks the counters, as that of c79e909e
@@ -109,6 +110,11 @@ pub(crate) fn no_remote_commands(server: &str) -> Failure {
 /// Returns true if an agent's image with this tag lacks `--proxy-deny-secrets`, and so would not start with the chart's role `read`.
 pub(crate) fn lacks_role_read(tag: &str) -> bool {
     tag.trim_start_matches('v').starts_with("0.1.")
+}
+
+/// Returns true if a principal's image with this tag sends settings only with `--sync-controller-settings`, as that of 0.2.0 does.
+pub(crate) fn lacks_settings_on_request(tag: &str) -> bool {
+    lacks_role_read(tag) || tag.trim_start_matches('v').starts_with("0.2.")
 }
 
 #[cfg(test)]

@@ -45,13 +45,13 @@ fn meaning(path: &[&str]) -> Option<Meaning> {
         | ["pki", "propagate"]
         | ["validate", "agent"]
         | ["config", "show"]
-        | ["agent", "add"]
+        | ["agent", "add" | "upgrade"]
         | ["explain" | "join"] => Meaning::Cluster,
         ["fleet", "undo" | "pass" | "stats" | "history"]
         | ["export" | "principals" | "topology" | "dashboard"]
         | ["rollout", ..] => Meaning::Refused,
         ["agent", "create" | "inspect" | "print-tls" | "reconfigure" | "move" | "delete"]
-        | ["agent", "approve"]
+        | ["agent", "approve" | "values"]
         | ["machine", "install"]
         | ["agent", "token", _]
         | ["blocklist", "tls", "list"]
@@ -65,6 +65,7 @@ pub(super) fn first_argument_is_agent(path: &[&str]) -> bool {
     matches!(
         path,
         ["agent", "inspect" | "print-tls" | "reconfigure" | "move" | "approve" | "delete"]
+            | ["agent", "upgrade" | "values"]
             | ["status" | "top" | "explain" | "kubeconfig"]
     )
 }

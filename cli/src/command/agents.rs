@@ -3,12 +3,19 @@
 mod add;
 mod address;
 mod approve;
-mod argocd_core;
+mod argocd_manifests;
+mod blueprint;
+mod cluster_rendering;
+mod control_argocd;
 mod create;
 mod delete;
+mod helm_values;
+mod image;
 mod move_to;
 mod name;
 pub(super) mod token;
+mod upgrade;
+mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,6 +48,8 @@ const NO_VERSION: &str = "-";
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
     Add(add::Add),
+    Upgrade(upgrade::Upgrade),
+    Values(values::Values),
     /// Register an agent with Argo CD, for `pki issue agent`
     Create(Create),
     /// List the agents with their state and versions
@@ -146,12 +155,19 @@ pub(super) async fn run(program: Program, given: &ArgMatches, targets: &Targets)
     let site = targets.control_plane().await?;
     if matches!(
         verb,
-        Verb::Add(_) | Verb::Create(_) | Verb::Reconfigure(_) | Verb::Move { .. } | Verb::Approve { .. }
+        Verb::Add(_)
+            | Verb::Upgrade(_)
+            | Verb::Create(_)
+            | Verb::Reconfigure(_)
+            | Verb::Move { .. }
+            | Verb::Approve { .. }
     ) {
         check_role(&site).await?;
     }
     match verb {
         Verb::Add(options) => add::run(&site, targets, options).await,
+        Verb::Upgrade(options) => upgrade::run(&site, targets, options).await,
+        Verb::Values(options) => values::run(&site, options).await,
         Verb::Create(options) => create(&site, options).await,
         Verb::Approve { name, consent, dry_run } => approve::run(&site, &name, consent, dry_run).await,
         Verb::List { label, output } => {

@@ -20,7 +20,7 @@ const ROOT: Groups = &[
 ];
 
 const AGENT: Groups = &[
-    ("Add and remove clusters", &["add", "list", "approve", "move", "delete"]),
+    ("Add, upgrade and remove clusters", &["add", "upgrade", "values", "list", "approve", "move", "delete"]),
     ("Without the Helm chart", &["token", "create", "run"]),
     ("Cluster Secrets", &["inspect", "reconfigure", "print-tls"]),
 ];

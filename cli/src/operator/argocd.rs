@@ -11,6 +11,7 @@ use super::installation::Workload;
 pub(crate) const SERVER: &str = "server";
 pub(crate) const CONTROLLER: &str = "application-controller";
 pub(crate) const REPO_SERVER: &str = "repo-server";
+pub(crate) const REDIS: &str = "redis";
 
 /// The tool that owns a workload, and would revert an edit of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,6 +53,8 @@ pub(crate) struct Component {
     /// The workload as KIND/NAME, such as `deployment/argocd-server`.
     pub(crate) workload: String,
     pub(crate) container: Container,
+    /// The names of the pod's `imagePullSecrets`.
+    pub(crate) pull_secrets: Vec<String>,
     pub(crate) installer: Installer,
     /// The text before the component's name in its pods' label `app.kubernetes.io/name`, usually `argocd`.
     pub(crate) prefix: Option<String>,
@@ -77,6 +80,13 @@ fn component(workload: &Workload) -> Option<(String, Component)> {
     let component = Component {
         workload: format!("{}/{}", kind.to_lowercase(), metadata.name.as_deref()?),
         container: container.clone(),
+        pull_secrets: spec
+            .as_ref()?
+            .image_pull_secrets
+            .iter()
+            .flatten()
+            .map(|secret| secret.name.clone())
+            .collect(),
         installer: Installer::of(metadata),
         prefix: pod_name.and_then(|text| text.strip_suffix(name)?.strip_suffix('-')).map(str::to_owned),
         version: container.image.as_deref().and_then(argocd_version).or(labelled).map(str::to_owned),

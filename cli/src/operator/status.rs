@@ -161,7 +161,7 @@ pub(crate) struct Row {
     /// The agent's state as the principal names it, or [`UNKNOWN`].
     pub(crate) state: String,
     /// Whether the agent has an open stream to a principal.
-    pub(crate) connected: bool,
+    connected: bool,
     /// True if the agent is disconnected, and the grace period in the label of its cluster Secret is not over.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     sleeping: bool,
@@ -173,6 +173,9 @@ pub(crate) struct Row {
     /// Why the agent takes its cluster's application controller for stalled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stall: Option<String>,
+    /// The namespace of a managed agent and its Argo CD, if it has reported that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) argocd_namespace: Option<String>,
     /// True if the agent's chart is known to have installed the cluster's Argo CD.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) argocd_in_chart: bool,

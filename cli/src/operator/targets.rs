@@ -216,8 +216,13 @@ impl Targets {
 
     /// Returns `--agent-namespace`, or else the namespace of the entry that `--agent` names, or else `argocd`.
     pub(crate) fn agent_namespace(&self) -> Result<String, Failure> {
+        self.agent_namespace_or(None)
+    }
+
+    /// Does the same as [`Self::agent_namespace`], but prefers the namespace that the agent has `reported` to the default.
+    pub(crate) fn agent_namespace_or(&self, reported: Option<String>) -> Result<String, Failure> {
         let of_entry = self.agent_entry()?.map(|entry| entry.namespace);
-        Ok(self.agent_namespace.clone().or(of_entry).unwrap_or_else(|| NAMESPACE.to_owned()))
+        Ok(self.agent_namespace.clone().or(of_entry).or(reported).unwrap_or_else(|| NAMESPACE.to_owned()))
     }
 
     /// Makes a client for the agent's cluster. Fails if no option chooses that cluster.

@@ -6,6 +6,7 @@ mod admission;
 mod answers;
 mod book;
 mod catalog;
+mod chart_values;
 mod command_line;
 mod deletions;
 mod demo;

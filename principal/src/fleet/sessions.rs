@@ -29,6 +29,7 @@ use tiphys_model::argocd_installation::ArgoCdInstallation;
 use tiphys_model::argocd_problem::ArgoCdProblem;
 use tiphys_model::cluster_facts::ClusterFacts;
 use tiphys_model::profile::Profile;
+use tiphys_model::selector::is_label_text;
 use tiphys_model::{AgentName, Kind, Mode};
 use tiphys_net::transport::Peer;
 use tiphys_sync::session::features::{Feature, Features};
@@ -145,9 +146,20 @@ impl Agent {
         self.facts.lock().argocd.clone()
     }
 
+    /// Returns the namespace that the agent has reported for its Argo CD, if that text is safe in a command.
+    pub(crate) fn argocd_namespace(&self) -> Option<String> {
+        let namespace = self.facts.lock().argocd.as_ref()?.namespace.clone();
+        is_label_text(&namespace).then_some(namespace)
+    }
+
     /// Returns true if the agent has reported that its chart has installed the cluster's Argo CD.
     pub(crate) fn has_argocd_in_chart(&self) -> bool {
         self.facts.lock().argocd.as_ref().is_some_and(|argocd| argocd.is_in_chart)
+    }
+
+    /// Returns true if the agent reports a problem with the object of its Argo CD that has this name.
+    pub(crate) fn reports_problem_with(&self, name: &str) -> bool {
+        self.facts.lock().argocd_problems.iter().any(|problem| problem.name == name)
     }
 
     pub(crate) fn set_argocd_differences(&self, differences: Vec<ArgoCdProblem>) {

@@ -72,7 +72,7 @@ pub struct RepoServerConfig {
 pub(crate) enum Error {
     #[error(
         "the principal renders no manifests for agent {0}, whose cluster Secret lacks the label tiphys.io/rendering: run `tiphys agent \
-         upgrade {0} --rendering control-plane | sh`"
+         upgrade {0} --rendering control-plane`"
     )]
     Disabled(AgentName),
     /// The Application does not exist, or belongs to another agent. One text for both hides the names of other agents' Applications.
@@ -271,7 +271,7 @@ impl RepoServer {
         match (principal_renders, agent_serves_manifests) {
             (true, false) => Some(format!(
                 "the control plane is to render this agent's manifests, so it gets no repository Secrets, but it does not serve \
-                 manifests: run `tiphys agent upgrade {name} --rendering control-plane | sh`; or remove the label \
+                 manifests: run `tiphys agent upgrade {name} --rendering control-plane`; or remove the label \
                  tiphys.io/rendering from its cluster Secret, and the agent from --repo-server-agents"
             )),
             (false, true) => Some(format!(

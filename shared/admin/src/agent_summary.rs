@@ -74,6 +74,9 @@ pub struct Session {
     pub proxy_requests: Option<u64>,
     pub certificate_expiry: Option<Timestamp>,
     pub certificate_due: Option<Timestamp>,
+    /// The namespace of a managed agent and its Argo CD. It is absent if the agent has not reported it.
+    #[serde(default, rename = "argocdNamespace", skip_serializing_if = "Option::is_none")]
+    pub argocd_namespace: Option<String>,
     /// True if the agent's chart has installed the cluster's Argo CD. It is absent otherwise, and if that is unknown.
     #[serde(default, rename = "argocdInChart", skip_serializing_if = "std::ops::Not::not")]
     pub argocd_in_chart: bool,

@@ -243,7 +243,7 @@ fn is_label_key(key: &str) -> bool {
 
 /// Returns true if `text` can be the name or the value of a label: 1 to 63 letters, digits, `-`, `_` and `.`, with a letter
 /// or digit at both ends. An empty text gives false, although Kubernetes allows it as a value.
-pub(super) fn is_label_text(text: &str) -> bool {
+pub fn is_label_text(text: &str) -> bool {
     text.len() <= 63
         && text.starts_with(|c: char| c.is_ascii_alphanumeric())
         && text.ends_with(|c: char| c.is_ascii_alphanumeric())

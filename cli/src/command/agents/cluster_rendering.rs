@@ -151,7 +151,7 @@ async fn gaps_of_cluster(
     if !warnings.is_empty() && mode == Mode::Managed {
         warnings.push(format!(
             "With --rendering control-plane, the cluster needs none of these, but gets new commits only while it is connected. To \
-             switch later:\n  tiphys agent upgrade {agent} --rendering control-plane | sh"
+             switch later:\n  tiphys agent upgrade {agent} --rendering control-plane"
         ));
     }
     warnings.extend(notes.into_iter().map(str::to_owned));

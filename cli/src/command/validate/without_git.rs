@@ -45,7 +45,7 @@ pub(super) fn check_labels(findings: &mut Findings<'_>, control: &ControlPlane) 
             findings.error(
                 Check::RepoServerMismatch,
                 format!("cluster Secret {name} has the label {}={value}, which is neither cluster nor control-plane", label::RENDERING),
-                format!("tiphys agent upgrade {agent} --rendering control-plane | sh; or remove the label"),
+                format!("tiphys agent upgrade {agent} --rendering control-plane; or remove the label"),
             );
         }
     }
@@ -69,7 +69,7 @@ pub(super) fn check_apps_of_apps(findings: &mut Findings<'_>, control: &ControlP
         findings.error(
             Check::ChildrenNotRendered,
             format!("clusters without Git access get child Applications from {}, for example {example}; such children neither deploy nor heal", counted(count, "Application")),
-            "create the children at the control plane, as with an ApplicationSet, or run `tiphys agent upgrade NAME --rendering cluster | sh`",
+            "create the children at the control plane, as with an ApplicationSet, or run `tiphys agent upgrade NAME --rendering cluster`",
         );
     }
 }
@@ -92,7 +92,7 @@ pub(super) fn check(
         return;
     }
     let switch =
-        |rendering: Rendering| format!("tiphys agent upgrade {name} --rendering {} | sh", rendering.as_str());
+        |rendering: Rendering| format!("tiphys agent upgrade {name} --rendering {}", rendering.as_str());
     let server = repo_server_address(findings.facts);
 
     match &options.repo_server {

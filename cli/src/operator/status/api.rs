@@ -94,6 +94,7 @@ fn row_of(agent: AgentSummary, now: Timestamp) -> Row {
         principal: agent.principal,
         cluster_problem: agent.cluster_problem,
         stall: agent.stall,
+        argocd_namespace: session.argocd_namespace,
         argocd_in_chart: session.argocd_in_chart,
         argocd_problems: session.argocd_problems,
         clock_offset_seconds: agent.clock_offset_seconds,

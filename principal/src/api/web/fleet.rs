@@ -255,6 +255,7 @@ impl Agent {
                 proxy_requests: counters.proxy_requests,
                 certificate_expiry: status.and_then(|status| status.certificate_expiry),
                 certificate_due: status.and_then(|status| status.certificate_due),
+                argocd_namespace: known.as_ref().and_then(|agent| agent.argocd_namespace()),
                 argocd_in_chart: known.as_ref().is_some_and(|agent| agent.has_argocd_in_chart()),
                 argocd_problems: known.map_or_else(Vec::new, |agent| agent.argocd_problems()),
             },

@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tiphys_kube::argocd_installation;
+use tiphys_model::argocd::SETTINGS;
 use tiphys_model::argocd_installation::ArgoCdInstallation;
 use tiphys_model::argocd_problem::{ArgoCdProblem, reason};
-use tiphys_model::argocd_settings::Scope;
+use tiphys_model::argocd_settings::{Scope, is_sent};
 use tiphys_model::cluster_claims::ClusterClaims;
 use tiphys_model::rendering::Rendering;
 use tiphys_model::{AgentName, Mode};
@@ -63,13 +64,19 @@ impl ArgoCdComparison {
             return;
         }
         let control = self.control.lock();
-        let cluster = agent.argocd_installation();
+        let mut cluster = agent.argocd_installation();
         let mut differences = Vec::new();
-        if let Some((control, cluster)) = control.as_ref().zip(cluster.as_ref()) {
+        if let Some((control, cluster)) = control.as_ref().zip(cluster.as_mut()) {
+            let mut expected = self.as_expected_on(control, &agent.name);
+            // The agent says itself why these keys do not arrive, and an upgrade would not bring them.
+            if agent.reports_problem_with(SETTINGS) {
+                expected.configuration.cm_mut().retain(|key, _| !is_sent(key));
+                cluster.configuration.cm_mut().retain(|key, _| !is_sent(key));
+            }
             let rendering =
                 if agent.has(Feature::Manifests) { Rendering::ControlPlane } else { Rendering::Cluster };
             let scope = Scope { rendering, by_destination: self.mapping.by_destination };
-            differences = cluster.differences_from(&self.as_expected_on(control, &agent.name), scope);
+            differences = cluster.differences_from(&expected, scope);
         }
         let namespace = cluster.as_ref().map_or(&self.mapping.namespace, |cluster| &cluster.namespace);
         differences.extend(self.unsent_restrictions(agent, namespace));

@@ -99,7 +99,7 @@ fn missing_plugin(agent: &AgentName, error: &str) -> Option<String> {
 
 fn other_choice(agent: &AgentName) -> String {
     format!(
-        "have the control plane render the manifests: `tiphys agent upgrade {agent} --rendering control-plane | sh`"
+        "have the control plane render the manifests: `tiphys agent upgrade {agent} --rendering control-plane`"
     )
 }
 
@@ -135,7 +135,7 @@ impl Cluster<'_> {
                 Some(Rule::GitAccess) => {
                     return Some(format!(
                         "the cluster gets no repository Secrets, because the control plane is to render its manifests, but its agent is \
-                         not set up for that: run `tiphys agent upgrade {} --rendering control-plane | sh`",
+                         not set up for that: run `tiphys agent upgrade {} --rendering control-plane`",
                         self.agent
                     ));
                 }

@@ -1,0 +1,242 @@
+//! `agent upgrade`: prints the command that brings a cluster's agent and Argo CD to the control plane's versions and settings.
+
+use clap::Args;
+use kube::api::ListParams;
+use serde_json::{Map, Value, json};
+use tiphys_kube::kinds;
+use tiphys_kube::lists::list_all;
+use tiphys_model::argocd::{Application, ResourceStatus};
+use tiphys_model::argocd_problem::{ArgoCdProblem, reason};
+use tiphys_model::argocd_settings::{Configuration, Place, is_sent, variable};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::rendering::Rendering;
+use tiphys_model::text::joined;
+use tiphys_model::{AgentName, Kind, Mode, Object};
+
+use super::blueprint::{Blueprint, mode_parser};
+use super::cluster_rendering::warn_of_gaps;
+use super::helm_values::Release;
+use crate::failure::{Failure, OrFail as _, Remedy as _};
+use crate::operator::cluster_secrets::not_registered;
+use crate::operator::shell::{self, quoted};
+use crate::operator::{DryRun, Site, Targets, status};
+use crate::output;
+
+/// The workloads that read Argo CD's settings on a cluster, as arguments of kubectl.
+const WORKLOADS: &str = "deployments,statefulsets --selector \
+                         'app.kubernetes.io/part-of=argocd,app.kubernetes.io/component in (application-controller,repo-server)'";
+
+/// The address at which the agent of the chart serves manifests.
+const AGENT_AS_REPO_SERVER: &str = "argocd-agent-agent-repo-server:8081";
+
+/// Print the command that upgrades a cluster's agent and Argo CD
+#[derive(Debug, Args)]
+#[command(after_help = "\
+The command gives the cluster the control plane's versions and Argo CD settings, and keeps the other values of its Helm release. \
+If the cluster is declared in Git, commit the output of `tiphys agent values` instead.
+
+Examples:
+  # print the command, to run it wherever the cluster can be reached
+  tiphys agent upgrade edge-1
+  # upgrade at once, if both clusters can be reached from here
+  tiphys agent upgrade edge-1 --agent-context cluster-1 | sh
+  # let the control plane render the cluster's manifests from now on
+  tiphys agent upgrade edge-1 --rendering control-plane")]
+pub(crate) struct Upgrade {
+    /// Name of the agent
+    #[arg(value_name = "NAME")]
+    agent: AgentName,
+    /// Change where manifests are rendered; this labels the cluster Secret at once
+    #[arg(long, value_name = "WHERE")]
+    rendering: Option<Rendering>,
+    /// The agent's mode; needed only if it has not connected since the principal started
+    #[arg(long, value_name = "MODE", value_parser = mode_parser())]
+    mode: Option<Mode>,
+    /// Helm chart of the agent; by default that of this release, or else the one in a checkout
+    #[arg(long, value_name = "CHART")]
+    chart: Option<String>,
+    #[command(flatten)]
+    dry_run: DryRun,
+}
+
+pub(super) async fn run(site: &Site, targets: &Targets, options: Upgrade) -> Result<(), Failure> {
+    let Upgrade { agent, rendering: chosen, mode, chart, dry_run: DryRun { dry_run } } = options;
+    let cluster = targets.agent_access()?;
+    let row = status::rows(site).await.into_iter().find(|row| row.agent == agent.as_str());
+    let namespace = targets.agent_namespace_or(row.as_ref().and_then(|row| row.argocd_namespace.clone()))?;
+    let reported_mode = row.as_ref().and_then(|row| row.mode.as_deref()?.parse().ok());
+    let mode = reported_mode
+        .or(mode)
+        .or_fail(format!("no principal knows the mode of agent {agent}"))
+        .remedy("check the name with `tiphys agent list`, and give --mode managed or --mode autonomous")?;
+
+    let blueprint = Blueprint::read(site, Some(&agent), mode, chart.as_deref()).await?;
+    let rendering = blueprint.rendering(chosen)?;
+    let values = blueprint.values_to_upgrade(rendering).await?;
+    if let Some(chosen) = chosen {
+        if blueprint.secret.is_none() {
+            return Err(not_registered(site, &agent));
+        }
+        warn_of_gaps(site, &agent, mode, chosen, blueprint.principal.as_ref()).await;
+        if chosen == Rendering::ControlPlane {
+            warn_of_apps_of_apps(site, &agent, &blueprint).await;
+        }
+        blueprint.record_rendering(chosen, dry_run).await?;
+    }
+
+    let release =
+        Release { chart: chart.as_deref(), cluster: &cluster, namespace: &namespace, may_be_new: false };
+    let mut commands = vec![values.command(&release)];
+    if let Some(row) = row.filter(|row| !row.argocd_in_chart)
+        && let Some(argocd) = &blueprint.argocd
+    {
+        let own = OwnArgoCd {
+            kubectl: shell::kubectl(&cluster, &namespace),
+            control: &argocd.configuration,
+            are_settings_sent: blueprint.are_settings_sent(),
+            switches_to_agent: chosen == Some(Rendering::ControlPlane),
+        };
+        commands.extend(own.commands(&row.argocd_problems));
+        explain_own_argocd(&row.argocd_problems, commands.len() > 1);
+    }
+    output::say(&format!("Run this against the cluster of {agent}:\n"));
+    output::line(&commands.join(" &&\n"))
+}
+
+/// Warns of the agent's Applications that create others on its cluster, because the control plane cannot render those.
+async fn warn_of_apps_of_apps(site: &Site, agent: &AgentName, blueprint: &Blueprint<'_>) {
+    let applications = kinds::api(&site.client, Kind::Application, None);
+    let Ok(applications) = list_all(&applications, ListParams::default()).await else {
+        output::say("note: cannot list the Applications, to find an app of apps on the cluster");
+        return;
+    };
+    let is_parent = |application: &Object| {
+        Application::of(application).status().resources().any(ResourceStatus::is_application)
+    };
+    let applications = applications.into_iter().flatten();
+    let parents = applications.filter(|it| blueprint.leads_to(agent, it) && is_parent(it));
+    let parents = joined(parents.map(|parent| parent.name().to_owned()), "");
+    if !parents.is_empty() {
+        output::say(&format!(
+            "warning: the child Applications of {parents} will neither deploy nor heal; create them at the control plane instead"
+        ));
+    }
+}
+
+/// Tells the user what the command cannot do for an Argo CD that another tool has installed.
+fn explain_own_argocd(problems: &[ArgoCdProblem], has_patches: bool) {
+    if has_patches {
+        output::say(
+            "note: the cluster has its own Argo CD; make the changes of kubectl also where that is declared",
+        );
+    }
+    if let Some(problem) = problems.iter().find(|problem| problem.reason == reason::VERSION_DIFFERS) {
+        let what = output::visible(&problem.message);
+        output::say(&format!(
+            "warning: the cluster's own {what}: upgrade it with the tool that has installed it"
+        ));
+    }
+}
+
+/// An Argo CD that the agent's chart has not installed, and whose settings kubectl has to change.
+struct OwnArgoCd<'a> {
+    kubectl: String,
+    control: &'a Configuration,
+    are_settings_sent: bool,
+    /// True if the controller is to get its manifests from the agent from now on.
+    switches_to_agent: bool,
+}
+
+impl OwnArgoCd<'_> {
+    /// Returns the commands that end the differences of settings among `problems`. All values in them are the control plane's.
+    fn commands(&self, problems: &[ArgoCdProblem]) -> Vec<String> {
+        let keys_in = |place: Place| {
+            let differing = problems
+                .iter()
+                .filter(move |it| it.reason == reason::SETTINGS_DIFFER && it.name == place.name());
+            differing.flat_map(|problem| &problem.keys).map(String::as_str)
+        };
+        let mut commands = Vec::new();
+        for place in [Place::Cm, Place::Params] {
+            commands.extend(self.patch(place, keys_in(place)));
+        }
+        commands.extend(self.set_env(keys_in(Place::Env)));
+        if !commands.is_empty() {
+            commands.push(format!("{} rollout restart {WORKLOADS}", self.kubectl));
+        }
+        commands
+    }
+
+    fn patch<'k>(&self, place: Place, keys: impl Iterator<Item = &'k str>) -> Option<String> {
+        let mut data = Map::new();
+        for key in keys {
+            let value = self.control.value(place, key);
+            let arrives = place == Place::Cm && value.is_some() && self.are_settings_sent && is_sent(key);
+            if !arrives {
+                // Null removes the key.
+                data.insert(key.to_owned(), Value::from(value));
+            }
+        }
+        if place == Place::Params && self.switches_to_agent {
+            data.insert("repo.server".to_owned(), json!(AGENT_AS_REPO_SERVER));
+        }
+        let patch = quoted(&json!({"data": data}).to_string());
+        (!data.is_empty()).then(|| {
+            format!("{} patch configmap {} --type merge --patch {patch}", self.kubectl, place.name())
+        })
+    }
+
+    fn set_env<'k>(&self, keys: impl Iterator<Item = &'k str>) -> Option<String> {
+        // The keys come from the cluster, which must not choose an argument of kubectl.
+        let known = keys.filter_map(|key| variable(Place::Env, key));
+        let change = |name: &str| match self.control.value(Place::Env, name) {
+            Some(value) => quoted(&format!("{name}={value}")),
+            None => format!("{name}-"),
+        };
+        let changes: Vec<String> = known.map(change).collect();
+        (!changes.is_empty()).then(|| format!("{} set env {WORKLOADS} {}", self.kubectl, changes.join(" ")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::core::v1::ConfigMap;
+    use tiphys_model::argocd_settings::Sources;
+
+    use super::*;
+
+    #[test]
+    fn own_argocd_is_patched_with_what_is_not_sent() {
+        let cm: ConfigMap =
+            serde_json::from_value(json!({"data": {"installationID": "it's", "resource.exclusions": "[]"}}))
+                .unwrap();
+        let control =
+            Configuration::read(Sources { cm: Some(&cm), params: None, controller: None, repo_server: None });
+        let differing = |place: Place, keys: &[&str]| ArgoCdProblem {
+            reason: reason::SETTINGS_DIFFER.to_owned(),
+            name: place.name().to_owned(),
+            keys: keys.iter().map(|key| (*key).to_owned()).collect(),
+            ..ArgoCdProblem::default()
+        };
+        let problems = [
+            differing(Place::Cm, &["installationID", "resource.exclusions", "resource.inclusions"]),
+            differing(Place::Env, &["--all", "ARGOCD_EXEC_TIMEOUT"]),
+        ];
+        let own = OwnArgoCd {
+            kubectl: "kubectl".to_owned(),
+            control: &control,
+            are_settings_sent: true,
+            switches_to_agent: false,
+        };
+        let commands: Vec<Vec<String>> =
+            own.commands(&problems).iter().map(|text| shlex::split(text).unwrap()).collect();
+        let [patch, env, restart] = commands.as_slice() else { panic!("{commands:?}") };
+        let patch: Value = serde_json::from_str(patch.last().unwrap()).unwrap();
+        assert_eq!(patch, json!({"data": {"installationID": "it's", "resource.inclusions": null}}));
+        assert_eq!(env[6..], ["ARGOCD_EXEC_TIMEOUT-"]);
+        assert_eq!(restart[1..3], ["rollout", "restart"]);
+        assert_eq!(own.commands(&[]), [""; 0]);
+        let switch = OwnArgoCd { switches_to_agent: true, ..own }.commands(&[]);
+        assert!(switch[0].contains(AGENT_AS_REPO_SERVER) && switch[1].contains("restart"), "{switch:?}");
+    }
+}
