@@ -175,7 +175,7 @@ rules:
   # Argo CD's settings, the cluster's facts, and local pauses.
   - apiGroups: [""]
     resources: [configmaps]
-    resourceNames: [argocd-cm, tiphys-cluster-facts, tiphys-control]
+    resourceNames: [argocd-cm, argocd-cmd-params-cm, tiphys-cluster-facts, tiphys-control]
     verbs: [get, list, watch]
   # The standby's address, for a restart while the active site is down.
   - apiGroups: [""]
@@ -191,10 +191,10 @@ rules:
     resources: [secrets]
     resourceNames: [argocd-secret]
     verbs: [update]
-  # Tells a starting application controller from a stalled one, and finds the cause of a stall.
+  # Argo CD's version and settings, the cause of a stalled controller, and the old pod of a rolling update.
   - apiGroups: [""]
     resources: [pods]
-    verbs: [list]
+    verbs: [list, watch]
   # A stall of the application controller, for a restart during it.
   - apiGroups: [""]
     resources: [configmaps]
@@ -501,6 +501,9 @@ spec:
             - name: TIPHYS_AGENT_RESYNC_INTERVAL
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.resync-interval, optional: true}
+            - name: TIPHYS_AGENT_SYNC_SETTINGS
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: agent.sync-settings, optional: true}
             - name: ARGOCD_AGENT_LABEL_SELECTOR
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.label-selector, optional: true}

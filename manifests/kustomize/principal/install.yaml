@@ -63,6 +63,16 @@ spec:
               app.kubernetes.io/part-of: argocd
       ports:
         - {port: 6379, protocol: TCP}
+    # The repo-server, for clusters whose manifests the control plane renders.
+    - to:
+        - podSelector:
+            matchExpressions:
+              - {key: app.kubernetes.io/name, operator: In, values: [argocd-repo-server]}
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/part-of: argocd
+      ports:
+        - {port: 8081, protocol: TCP}
 
 ---
 apiVersion: policy/v1
@@ -329,9 +339,13 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [create]
-  # Pause commands and argocd-cm. Without this, pauses have no effect, and the principal waits at startup.
+  # Pause commands and Argo CD's settings. Without this, pauses have no effect, and the principal waits at startup.
   - apiGroups: [""]
     resources: [configmaps]
+    verbs: [list, watch]
+  # The version, arguments and variables of the control plane's Argo CD, to which those of the clusters are compared.
+  - apiGroups: [""]
+    resources: [pods]
     verbs: [list, watch]
   - apiGroups: [events.k8s.io]
     resources: [events]

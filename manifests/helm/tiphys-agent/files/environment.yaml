@@ -119,6 +119,9 @@
 - name: TIPHYS_AGENT_RESYNC_INTERVAL
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.resync-interval, optional: true}
+- name: TIPHYS_AGENT_SYNC_SETTINGS
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.sync-settings, optional: true}
 - name: ARGOCD_AGENT_LABEL_SELECTOR
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.label-selector, optional: true}

@@ -76,6 +76,16 @@ groups:
           summary: The application controller of agent {{ $labels.agent_name }} is stalled
           description: Its cluster neither compares nor syncs its Applications, and their status is outdated.
           runbook_url: docs/src/runbooks.md#tiphyscontrollerstalled
+      - alert: TiphysArgoCDDiffers
+        # The hour leaves time to upgrade the clusters after the control plane.
+        expr: max by (agent_name, reason) (tiphys_principal_agent_argocd_problems)
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: The Argo CD of agent {{ $labels.agent_name }} differs from the control plane's ({{ $labels.reason }})
+          description: Its cluster can deploy, compare or refuse other things than the control plane's Argo CD would.
+          runbook_url: docs/src/runbooks.md#tiphysargocddiffers
       - alert: TiphysAgentFlapping
         expr: increase(argocd_principal_agent_connections_total[15m]) > 5
         labels:
