@@ -136,7 +136,7 @@ tests:
       - expr: *firing
         eval_time: 61m
         exp_samples:
-          - {labels: '{alertname="TiphysArgoCDDiffers",agent_name="a",reason="SettingsDiffer"}', value: 1}
+          - {labels: '{alertname="TiphysArgoCDDiffers",agent_name="a"}', value: 1}
 
   - name: a pause of one agent silences no other
     interval: 1m

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, EnvVar, PodTemplateSpec};
 use kube::api::ObjectMeta;
+use tiphys_model::argocd_installation::main_container;
 use tiphys_model::versions::{MinorVersion, argocd_version};
 
 use super::installation::Workload;
@@ -73,7 +74,7 @@ fn component(workload: &Workload) -> Option<(String, Component)> {
         return None;
     }
     let name = label(metadata, "app.kubernetes.io/component")?;
-    let container = spec.as_ref()?.containers.first()?;
+    let container = main_container(&spec.as_ref()?.containers, name)?;
     let pod_name = pod.as_ref().and_then(|pod| label(pod, "app.kubernetes.io/name"));
     let labelled =
         label(metadata, "app.kubernetes.io/version").filter(|text| MinorVersion::parse(text).is_some());

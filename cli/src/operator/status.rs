@@ -16,6 +16,7 @@ use tiphys_core::process::clock;
 use tiphys_kube::cluster_secret::{Summary, selection};
 use tiphys_model::argocd_problem::ArgoCdProblem;
 use tiphys_model::versions::Versions;
+use tiphys_model::{AgentName, Mode};
 
 use super::agent_states::state_word;
 use super::client::ApiClient;
@@ -35,6 +36,11 @@ pub(crate) async fn rows(site: &Site) -> Vec<Row> {
         output::say(warning);
     }
     rows
+}
+
+/// Returns the row of one agent, as [`rows`] does.
+pub(crate) async fn row(site: &Site, agent: &AgentName) -> Option<Row> {
+    rows(site).await.into_iter().find(|row| row.agent == agent.as_str())
 }
 
 /// Asks the principals for the state of the agents in `only`, or of all agents if it is empty. Also returns warnings about
@@ -190,7 +196,7 @@ pub(crate) struct Row {
     pub(crate) refusal: Option<String>,
     /// The versions of the agent, of Argo CD and of Kubernetes, as the agent has last reported them.
     versions: Versions,
-    pub(crate) mode: Option<String>,
+    mode: Option<String>,
     connected_seconds: Option<f64>,
     /// Since when the agent is disconnected. It is `None` if it is connected, or if the principal does not know that time.
     pub(crate) disconnected_since: Option<Timestamp>,
@@ -373,6 +379,11 @@ impl Row {
         Self { agent: agent.to_owned(), state: state.to_owned(), ..Self::default() }
     }
 
+    /// Returns the agent's mode, or `None` if it has not connected since its principal started.
+    pub(crate) fn reported_mode(&self) -> Option<Mode> {
+        self.mode.as_deref()?.parse().ok()
+    }
+
     /// Returns the word that tables show for the agent's state. In JSON and metrics, a sleeping agent is `away`.
     pub(crate) fn shown_state(&self) -> &str {
         if self.sleeping { "sleeping" } else { state_word(&self.state) }
@@ -400,8 +411,9 @@ impl Row {
             lines.extend(problem.remedy(&kubectl).map(|remedy| format!("  {remedy}")));
         }
         if self.argocd_problems.iter().any(ArgoCdProblem::is_difference) {
+            let flag = if self.argocd_in_chart { "" } else { " --overwrite-settings" };
             lines.push(format!(
-                "  run on that cluster the command that this prints: tiphys agent upgrade {}",
+                "  review and run on that cluster what this prints: tiphys agent upgrade {}{flag}",
                 self.agent
             ));
         }

@@ -56,6 +56,12 @@ async fn values_have_image_and_settings_that_are_not_sent() {
 
     let autonomous = values(&operator, "--mode autonomous").await;
     assert_eq!(autonomous["argocd"]["cm"][1]["name"], "resource.exclusions");
+    let unreported = operator.run("agent values edge-1 --server localhost:1").await;
+    assert!(
+        unreported.code != Some(0) && unreported.stderr.contains("--install-argocd"),
+        "{}",
+        unreported.stderr
+    );
     let own = values(&operator, "--install-argocd false").await;
     assert_eq!(own["argocd"], json!({"install": false, "rendering": "cluster"}));
 }
@@ -77,7 +83,7 @@ async fn add_installs_argocd_unless_manifests_are_given() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn upgrade_changes_rendering_only_on_request() {
+async fn upgrade_changes_choices_of_cluster_only_on_request() {
     let operator = with_argocd().await;
     operator.does("agent create edge-1").await;
     let unknown = operator.run("agent upgrade edge-1").await;
@@ -88,9 +94,13 @@ async fn upgrade_changes_rendering_only_on_request() {
     };
     let plain = upgrade("").await;
     assert!(plain.starts_with("helm upgrade --reset-then-reuse-values") && plain.contains(IMAGE), "{plain}");
-    for kept in ["argocd.rendering", "argocd.install", "resourceProxy", "server"] {
+    for kept in ["argocd.rendering", "argocd.install", "sync-settings", "resourceProxy", "server"] {
         assert!(!plain.replace("server.side", "").contains(kept), "{kept} in {plain}");
     }
+
+    assert!(upgrade("--overwrite-settings").await.contains("sync-settings=true"));
+    let autonomous = operator.does("agent upgrade edge-1 --mode autonomous").await.stdout;
+    assert!(autonomous.contains(IMAGE) && !autonomous.contains("argocd.cm"), "{autonomous}");
 
     let before = operator.kept().await;
     upgrade("--rendering control-plane --dry-run").await;

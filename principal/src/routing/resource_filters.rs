@@ -27,7 +27,7 @@ pub(crate) fn translate(settings: &mut Map<String, Value>, cluster: &ClusterName
     }
 }
 
-/// Does the same as [`translate`] with the data of a typed ConfigMap.
+/// Rewrites the exclusions and inclusions in the data of a typed `argocd-cm` for the cluster with these names.
 pub fn translate_texts(settings: &mut BTreeMap<String, String>, cluster: &ClusterNames) {
     let cluster = with_all_urls(cluster);
     for key in [EXCLUSIONS, INCLUSIONS] {

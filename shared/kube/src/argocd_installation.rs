@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::{Api, Client, ResourceExt as _};
-use tiphys_model::argocd_installation::{ArgoCdInstallation, CHART_LABEL};
+use tiphys_model::argocd_installation::{ArgoCdInstallation, CHART_LABEL, main_container};
 use tiphys_model::argocd_settings::{Configuration, Place, Sources};
 
 use crate::reflector::{ReadStatus, Reflector, Select};
@@ -90,10 +90,7 @@ fn component_pod(pod: Pod) -> Option<ComponentPod> {
     if pod.status?.phase.as_deref() != Some("Running") {
         return None;
     }
-    // A service mesh may put its sidecar first.
-    let containers = pod.spec?.containers;
-    let named = containers.iter().find(|container| container.name.ends_with(component));
-    let container = named.or(containers.first())?.clone();
+    let container = main_container(&pod.spec?.containers, component)?.clone();
     Some(ComponentPod { component, created: pod.metadata.creation_timestamp, container, is_in_chart })
 }
 

@@ -1,11 +1,12 @@
 //! The facts about an Argo CD that decide what it deploys, and how those of a cluster differ from the control plane's.
 
+use k8s_openapi::api::core::v1::Container;
 use serde::{Deserialize, Serialize};
 
 use super::argocd_problem::{ArgoCdProblem, reason};
 use super::argocd_settings::{Configuration, Place, Scope};
 use super::text::{abridged, joined};
-use super::versions::{MinorVersion, argocd_version, sanitized};
+use super::versions::{MinorVersion, argocd_version, image_tag, sanitized};
 
 /// The label that the agent's chart gives to the pods of the Argo CD that it installs.
 pub const CHART_LABEL: (&str, &str) = ("tiphys.io/argocd", "agent-chart");
@@ -70,7 +71,7 @@ impl ArgoCdInstallation {
     /// own patch releases, so only its minor version counts.
     fn different_versions(&self, control: &Self) -> Option<(String, String)> {
         let (own, expected) = if self.is_in_chart {
-            let tags = tag_of(&self.image).zip(tag_of(&control.image));
+            let tags = image_tag(&self.image).zip(image_tag(&control.image));
             tags.or_else(|| digest_of(&self.image).zip(digest_of(&control.image)))?
         } else {
             argocd_version(&self.image).zip(argocd_version(&control.image))?
@@ -84,11 +85,10 @@ impl ArgoCdInstallation {
     }
 }
 
-fn tag_of(image: &str) -> Option<&str> {
-    let name = image.split('@').next()?;
-    // A colon before a slash belongs to the port of the registry.
-    let (_, tag) = name.rsplit('/').next()?.split_once(':')?;
-    Some(tag)
+/// Returns Argo CD's own container among those of a `component`'s pod, such as `repo-server`. A plugin or a service mesh may put
+/// its sidecar first.
+pub fn main_container<'a>(containers: &'a [Container], component: &str) -> Option<&'a Container> {
+    containers.iter().find(|container| container.name.ends_with(component)).or_else(|| containers.first())
 }
 
 fn digest_of(image: &str) -> Option<&str> {

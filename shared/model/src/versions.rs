@@ -50,12 +50,18 @@ impl fmt::Display for MinorVersion {
     }
 }
 
+/// Returns the tag in the reference to an image, or `None` if it has none.
+pub fn image_tag(image: &str) -> Option<&str> {
+    let name = image.split('@').next()?;
+    // A colon before a slash belongs to the port of the registry.
+    let (_, tag) = name.rsplit('/').next()?.split_once(':')?;
+    Some(tag)
+}
+
 /// Returns the tag of Argo CD's image, such as `v3.4.3`. Returns `None` if the tag is no version, or if the image has another
 /// name, because distributions number their own versions.
 pub fn argocd_version(image: &str) -> Option<&str> {
-    let (_, reference) = image.split_once("/argocd:")?;
-    let tag = reference.split('@').next()?;
-    MinorVersion::parse(tag).is_some().then_some(tag)
+    image_tag(image).filter(|tag| image.contains("/argocd:") && MinorVersion::parse(tag).is_some())
 }
 
 /// Returns a version that a peer has sent, without the characters that versions do not have, and cut to [`MAX_VERSION_BYTES`].

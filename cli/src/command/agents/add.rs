@@ -131,6 +131,12 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<
     }
     warn_of_gaps(site, &agent, mode, rendering.unwrap_or_default(), blueprint.principal.as_ref()).await;
     blueprint.name_pull_secrets(&namespace);
+    if blueprint.are_settings_sent() && install != Some(InstallArgoCd::True) {
+        output::say(
+            "note: if the cluster has its own Argo CD, the control plane's exclusions and health checks will override its own, unless \
+             its argocd-cm has the annotation argocd.argoproj.io/adoption-policy=never",
+        );
+    }
 
     // A new cluster Secret gets the label from the token.
     if chosen == Some(Rendering::ControlPlane) {

@@ -234,11 +234,15 @@ impl<'a> Blueprint<'a> {
         values.set_param("agent.server.port", server.port);
         if self.by_destination() {
             values.set_param("agent.destination-based-mapping", true);
-            self.allow_namespaces(&mut values);
             values.set("rbac.scope", "cluster");
         }
         values.set("resourceProxy.role", self.proxy_role());
-        self.follow(&mut values, rendering);
+        if self.mode == Mode::Managed {
+            self.follow_control_plane(&mut values);
+        }
+        if let Some(rendering) = rendering {
+            values.set("argocd.rendering", rendering.as_str());
+        }
         if let Some(install) = install {
             self.install_argocd(&mut values, rendering, install).await?;
         }
@@ -247,9 +251,14 @@ impl<'a> Blueprint<'a> {
 
     /// Returns the values that change with the control plane. They leave alone whatever a cluster may have of its own, such as
     /// the principal's address, the role of the resource proxy, and whether the chart installs Argo CD.
+    ///
+    /// Without `overwrite_settings`, only the chart's Argo CD of a managed cluster gets the control plane's settings. Any other may
+    /// have an exclusion of its own, which keeps resources from being pruned.
     pub(super) async fn values_to_upgrade(
         &self,
         rendering: Option<Rendering>,
+        is_in_chart: bool,
+        overwrite_settings: bool,
     ) -> Result<HelmValues, Failure> {
         let mut values = HelmValues::default();
         match self.image() {
@@ -261,8 +270,20 @@ impl<'a> Blueprint<'a> {
             Some(image) => image.pin(&mut values),
             None => {}
         }
-        self.follow(&mut values, rendering);
-        self.fill_in_argocd(&mut values, rendering).await?;
+        if let Some(rendering) = rendering {
+            values.set("argocd.rendering", rendering.as_str());
+        }
+        if self.mode == Mode::Managed && (is_in_chart || overwrite_settings) {
+            self.follow_control_plane(&mut values);
+        }
+        let Some(argocd) = self.argocd.as_ref().filter(|argocd| argocd.image.is_some()) else {
+            return Ok(values);
+        };
+        argocd.fill_in_images(&mut values);
+        // These values have no effect on a cluster's own Argo CD, so they are right even if it is unknown which one runs.
+        if self.mode == Mode::Managed || overwrite_settings {
+            self.fill_in_settings(argocd, &mut values, rendering).await?;
+        }
         Ok(values)
     }
 
@@ -277,25 +298,17 @@ impl<'a> Blueprint<'a> {
         }
     }
 
-    /// Lets the agent keep Applications in the namespaces in which the control plane's Argo CD looks for them.
-    fn allow_namespaces(&self, values: &mut HelmValues) {
-        let namespaces = self
-            .argocd
-            .as_ref()
-            .and_then(|it| it.configuration.value(Place::Params, "application.namespaces"));
-        if let Some(namespaces) = namespaces.filter(|list| !list.trim().is_empty()) {
-            values.set_param("agent.allowed-namespaces", namespaces.trim());
+    /// Has a managed agent ask for settings, and keep Applications in the namespaces in which Argo CD looks for them.
+    fn follow_control_plane(&self, values: &mut HelmValues) {
+        values.set_param("agent.sync-settings", true);
+        let Some(argocd) = self.argocd.as_ref().filter(|_| self.by_destination()) else { return };
+        let namespaces =
+            argocd.configuration.value(Place::Params, "application.namespaces").unwrap_or_default();
+        if !namespaces.trim().is_empty() {
+            let list: Vec<&str> =
+                namespaces.split(',').map(str::trim).filter(|name| !name.is_empty()).collect();
+            values.set_param("agent.allowed-namespaces", list.join(","));
             values.set_param("agent.create-namespace", true);
-        }
-    }
-
-    /// Sets the values by which any Argo CD on the cluster follows the control plane, also the cluster's own.
-    fn follow(&self, values: &mut HelmValues, rendering: Option<Rendering>) {
-        if self.mode == Mode::Managed {
-            values.set_param("agent.sync-settings", true);
-        }
-        if let Some(rendering) = rendering {
-            values.set("argocd.rendering", rendering.as_str());
         }
     }
 
@@ -326,24 +339,22 @@ impl<'a> Blueprint<'a> {
             }
         };
         values.set("argocd.install", install);
-        if !argocd.pull_secrets.is_empty() {
-            values.set("argocd.imagePullSecrets", json!(argocd.pull_secrets));
-        }
-        self.fill_in_argocd(values, rendering).await
+        argocd.fill_in_images(values);
+        self.fill_in_settings(argocd, values, rendering).await
     }
 
-    async fn fill_in_argocd(
+    async fn fill_in_settings(
         &self,
+        argocd: &ControlArgoCd,
         values: &mut HelmValues,
         rendering: Option<Rendering>,
     ) -> Result<(), Failure> {
-        let Some(argocd) = &self.argocd else { return Ok(()) };
         // A cluster that renders gets all that the other kind gets, so that is also right if the choice is unknown.
         let scope = Scope {
             rendering: rendering.unwrap_or(Rendering::Cluster),
             by_destination: self.by_destination(),
         };
-        argocd.fill_in(values, scope, self.are_settings_sent());
+        argocd.fill_in_settings(values, scope, self.are_settings_sent());
         match self.mode {
             Mode::Managed => Ok(()),
             Mode::Autonomous => fill_in_git_trust(self.site, values).await,

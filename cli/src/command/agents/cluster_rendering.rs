@@ -11,10 +11,11 @@ use tiphys_core::process::options::ArgoCdService;
 use tiphys_kube::kinds;
 use tiphys_kube::lists::list_all;
 use tiphys_model::argocd::{label, project_of};
+use tiphys_model::argocd_installation::main_container;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::rendering::Rendering;
 use tiphys_model::text::{counted, joined};
-use tiphys_model::versions::MinorVersion;
+use tiphys_model::versions::{MinorVersion, image_tag};
 use tiphys_model::{AgentName, Kind, Mode, Object};
 use tiphys_principal::options::Settings;
 use tiphys_principal::routing::repositories::{RepositorySecret, patch_with_project, source_urls};
@@ -43,6 +44,19 @@ const USUAL_MOUNTS: [&str; 6] = [
     "/home/argocd/cmp-server",
     "/home/argocd/params",
     "/var/run",
+];
+
+/// The beginnings of the variables that a repo-server has from its installer.
+const USUAL_VARIABLES: [&str; 9] = [
+    "ARGOCD_",
+    "GOMAXPROCS",
+    "GOMEMLIMIT",
+    "GRPC_",
+    "HELM_CACHE_HOME",
+    "HELM_CONFIG_HOME",
+    "HELM_DATA_HOME",
+    "REDIS",
+    "USER_NAME",
 ];
 
 /// Prints a warning for each thing that would keep the agent's cluster from getting the manifests that the control plane's
@@ -99,7 +113,7 @@ async fn gap_of_principal(site: &Site, principal: &Installation) -> Option<Strin
 /// Returns the release in the tag of the principal's image, or else in the label of its workload.
 fn version_of(principal: &Installation) -> Option<MinorVersion> {
     let image = principal.container.as_ref().and_then(|container| container.image.as_deref());
-    let tag = image.and_then(|image| image.split('@').next()?.rsplit_once(':')).map(|(_, tag)| tag);
+    let tag = image.and_then(image_tag);
     let labelled = argocd::label(&principal.metadata, "app.kubernetes.io/version");
     tag.into_iter().chain(labelled).find_map(MinorVersion::parse)
 }
@@ -283,12 +297,13 @@ fn repo_server_pod(deployment: &Deployment) -> Option<&PodSpec> {
     deployment.spec.as_ref().filter(|_| is_repo_server)?.template.spec.as_ref()
 }
 
-/// Describes the plugins of a repo-server, and the volumes through which it may have further tools or keys.
+/// Describes the plugins of a repo-server, and the volumes and variables through which it may have further tools or keys.
 fn gaps_in_tools(pod: &PodSpec) -> Vec<String> {
-    let Some((main, sidecars)) = pod.containers.split_first() else { return Vec::new() };
+    let Some(main) = main_container(&pod.containers, REPO_SERVER) else { return Vec::new() };
+    let sidecars = pod.containers.iter().filter(|container| container.name != main.name);
     let native = pod.init_containers.iter().flatten();
     let native = native.filter(|container| container.restart_policy.as_deref() == Some("Always"));
-    let plugins = sidecars.iter().chain(native).filter(|container| is_plugin(container));
+    let plugins = sidecars.chain(native).filter(|container| is_plugin(container));
     let plugins = joined(plugins.map(|plugin| &plugin.name), "");
 
     let mounts = main.volume_mounts.iter().flatten();
@@ -310,7 +325,26 @@ fn gaps_in_tools(pod: &PodSpec) -> Vec<String> {
              them under argocd.repoServer in the agent's values."
         ));
     }
+    let variables = own_variables(main);
+    if !variables.is_empty() {
+        warnings.push(format!(
+            "warning: the cluster's repo-server will lack the variables {variables}. If it needs them, as for a proxy, add them under \
+             argocd.repoServer.env in the agent's values."
+        ));
+    }
     warnings
+}
+
+/// Names the variables of a repo-server that are no settings of Argo CD, and the sources of its `envFrom`.
+fn own_variables(container: &Container) -> String {
+    let is_usual = |name: &str| USUAL_VARIABLES.iter().any(|usual| name.starts_with(usual));
+    let names =
+        container.env.iter().flatten().map(|variable| variable.name.clone()).filter(|name| !is_usual(name));
+    let sources = container.env_from.iter().flatten().filter_map(|source| {
+        let of_map = source.config_map_ref.as_ref().map(|map| format!("of ConfigMap {}", map.name));
+        of_map.or_else(|| source.secret_ref.as_ref().map(|secret| format!("of Secret {}", secret.name)))
+    });
+    joined(names.chain(sources), "")
 }
 
 /// Returns true if a container runs Argo CD's plugin server, or has the directory for that server's socket.

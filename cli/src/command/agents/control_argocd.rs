@@ -45,14 +45,20 @@ impl ControlArgoCd {
         }))
     }
 
-    /// Sets the images, and the settings that the principal does not send. Each list is set even if it is empty, so that it
-    /// replaces the one that the release has.
-    pub(super) fn fill_in(&self, values: &mut HelmValues, scope: Scope, are_settings_sent: bool) {
-        let Some(image) = &self.image else { return };
-        values.set("argocd.image", image.as_str());
-        if let Some(image) = &self.redis_image {
-            values.set("argocd.redis.image", image.as_str());
+    pub(super) fn fill_in_images(&self, values: &mut HelmValues) {
+        for (path, image) in [("argocd.image", &self.image), ("argocd.redis.image", &self.redis_image)] {
+            if let Some(image) = image {
+                values.set(path, image.as_str());
+            }
         }
+        if !self.pull_secrets.is_empty() {
+            values.set("argocd.imagePullSecrets", json!(self.pull_secrets));
+        }
+    }
+
+    /// Sets the settings that the principal does not send. Each list is set even if it is empty, so that it replaces the one that
+    /// the release has.
+    pub(super) fn fill_in_settings(&self, values: &mut HelmValues, scope: Scope, are_settings_sent: bool) {
         let mut entries = self.configuration.to_install(scope, are_settings_sent);
         for (path, place) in
             [("argocd.cm", Place::Cm), ("argocd.params", Place::Params), ("argocd.env", Place::Env)]
@@ -63,7 +69,7 @@ impl ControlArgoCd {
         if !unknown.is_empty() {
             let keys = joined(unknown, "");
             output::say(&format!(
-                "note: Tiphys does not know these settings of Argo CD, and copies them as they are: {keys}"
+                "warning: Tiphys does not know these settings of Argo CD, and copies their values; leave out any that is confidential: {keys}"
             ));
         }
     }

@@ -19,7 +19,8 @@ use super::helm_values::Release;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::cluster_secrets::not_registered;
 use crate::operator::shell::{self, quoted};
-use crate::operator::{DryRun, Site, Targets, status};
+use crate::operator::status::{self, Row};
+use crate::operator::{DryRun, Site, Targets};
 use crate::output;
 
 /// The workloads that read Argo CD's settings on a cluster, as arguments of kubectl.
@@ -33,7 +34,7 @@ const AGENT_AS_REPO_SERVER: &str = "argocd-agent-agent-repo-server:8081";
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The command gives the cluster the control plane's versions and Argo CD settings, and keeps the other values of its Helm release. \
-If the cluster is declared in Git, commit the output of `tiphys agent values` instead.
+An autonomous cluster, and one with its own Argo CD, get the settings only with --overwrite-settings. If the cluster is declared in Git, commit the output of `tiphys agent values` instead.
 
 Examples:
   # print the command, to run it wherever the cluster can be reached
@@ -49,6 +50,9 @@ pub(crate) struct Upgrade {
     /// Change where manifests are rendered; this labels the cluster Secret at once
     #[arg(long, value_name = "WHERE")]
     rendering: Option<Rendering>,
+    /// Also replace or remove the settings that the cluster has of its own; without an exclusion, the next sync can prune
+    #[arg(long)]
+    overwrite_settings: bool,
     /// The agent's mode; needed only if it has not connected since the principal started
     #[arg(long, value_name = "MODE", value_parser = mode_parser())]
     mode: Option<Mode>,
@@ -60,11 +64,12 @@ pub(crate) struct Upgrade {
 }
 
 pub(super) async fn run(site: &Site, targets: &Targets, options: Upgrade) -> Result<(), Failure> {
-    let Upgrade { agent, rendering: chosen, mode, chart, dry_run: DryRun { dry_run } } = options;
+    let Upgrade { agent, rendering: chosen, overwrite_settings, mode, chart, dry_run: DryRun { dry_run } } =
+        options;
     let cluster = targets.agent_access()?;
-    let row = status::rows(site).await.into_iter().find(|row| row.agent == agent.as_str());
+    let row = status::row(site, &agent).await;
     let namespace = targets.agent_namespace_or(row.as_ref().and_then(|row| row.argocd_namespace.clone()))?;
-    let reported_mode = row.as_ref().and_then(|row| row.mode.as_deref()?.parse().ok());
+    let reported_mode = row.as_ref().and_then(Row::reported_mode);
     let mode = reported_mode
         .or(mode)
         .or_fail(format!("no principal knows the mode of agent {agent}"))
@@ -72,7 +77,10 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Upgrade) -> Res
 
     let blueprint = Blueprint::read(site, Some(&agent), mode, chart.as_deref()).await?;
     let rendering = blueprint.rendering(chosen)?;
-    let values = blueprint.values_to_upgrade(rendering).await?;
+    let is_in_chart = row.as_ref().is_some_and(|row| row.argocd_in_chart);
+    let problems = row.map(|row| row.argocd_problems).unwrap_or_default();
+    let values = blueprint.values_to_upgrade(rendering, is_in_chart, overwrite_settings).await?;
+    blueprint.name_pull_secrets(&namespace);
     if let Some(chosen) = chosen {
         if blueprint.secret.is_none() {
             return Err(not_registered(site, &agent));
@@ -87,17 +95,23 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Upgrade) -> Res
     let release =
         Release { chart: chart.as_deref(), cluster: &cluster, namespace: &namespace, may_be_new: false };
     let mut commands = vec![values.command(&release)];
-    if let Some(row) = row.filter(|row| !row.argocd_in_chart)
-        && let Some(argocd) = &blueprint.argocd
-    {
-        let own = OwnArgoCd {
+    if let Some(argocd) = &blueprint.argocd {
+        let patches = Patches {
             kubectl: shell::kubectl(&cluster, &namespace),
             control: &argocd.configuration,
             are_settings_sent: blueprint.are_settings_sent(),
-            switches_to_agent: chosen == Some(Rendering::ControlPlane),
+            switches_to_agent: !is_in_chart && chosen == Some(Rendering::ControlPlane),
         };
-        commands.extend(own.commands(&row.argocd_problems));
-        explain_own_argocd(&row.argocd_problems, commands.len() > 1);
+        commands.extend(patches.commands(if overwrite_settings { &problems } else { &[] }));
+    }
+    match mode {
+        Mode::Managed if !is_in_chart => explain_own_argocd(&problems, overwrite_settings, chosen),
+        Mode::Autonomous if !overwrite_settings => {
+            output::say(
+                "note: an autonomous cluster keeps its settings, unless you add --overwrite-settings",
+            );
+        }
+        Mode::Managed | Mode::Autonomous => {}
     }
     output::say(&format!("Run this against the cluster of {agent}:\n"));
     output::line(&commands.join(" &&\n"))
@@ -123,23 +137,30 @@ async fn warn_of_apps_of_apps(site: &Site, agent: &AgentName, blueprint: &Bluepr
     }
 }
 
-/// Tells the user what the command cannot do for an Argo CD that another tool has installed.
-fn explain_own_argocd(problems: &[ArgoCdProblem], has_patches: bool) {
-    if has_patches {
-        output::say(
-            "note: the cluster has its own Argo CD; make the changes of kubectl also where that is declared",
-        );
-    }
-    if let Some(problem) = problems.iter().find(|problem| problem.reason == reason::VERSION_DIFFERS) {
-        let what = output::visible(&problem.message);
+/// Tells the user what the command does, and cannot do, for an Argo CD that another tool has installed.
+fn explain_own_argocd(problems: &[ArgoCdProblem], overwrite_settings: bool, chosen: Option<Rendering>) {
+    for problem in problems.iter().filter(|problem| problem.is_difference()) {
+        let remedy = if problem.reason == reason::VERSION_DIFFERS {
+            "upgrade it with the tool that has installed it"
+        } else if overwrite_settings {
+            "the command ends this; make the same change where that Argo CD is declared"
+        } else {
+            "add --overwrite-settings to end this"
+        };
         output::say(&format!(
-            "warning: the cluster's own {what}: upgrade it with the tool that has installed it"
+            "warning: the cluster has its own Argo CD, and {}: {remedy}",
+            output::visible(&problem.message)
         ));
+    }
+    if chosen == Some(Rendering::Cluster) {
+        output::say(
+            "warning: if the cluster has its own Argo CD, first start its repo-server, and point repo.server back at that",
+        );
     }
 }
 
-/// An Argo CD that the agent's chart has not installed, and whose settings kubectl has to change.
-struct OwnArgoCd<'a> {
+/// The changes by kubectl, for the settings on a cluster that the agent's chart does not own.
+struct Patches<'a> {
     kubectl: String,
     control: &'a Configuration,
     are_settings_sent: bool,
@@ -147,7 +168,7 @@ struct OwnArgoCd<'a> {
     switches_to_agent: bool,
 }
 
-impl OwnArgoCd<'_> {
+impl Patches<'_> {
     /// Returns the commands that end the differences of settings among `problems`. All values in them are the control plane's.
     fn commands(&self, problems: &[ArgoCdProblem]) -> Vec<String> {
         let keys_in = |place: Place| {
@@ -222,7 +243,7 @@ mod tests {
             differing(Place::Cm, &["installationID", "resource.exclusions", "resource.inclusions"]),
             differing(Place::Env, &["--all", "ARGOCD_EXEC_TIMEOUT"]),
         ];
-        let own = OwnArgoCd {
+        let own = Patches {
             kubectl: "kubectl".to_owned(),
             control: &control,
             are_settings_sent: true,
@@ -236,7 +257,7 @@ mod tests {
         assert_eq!(env[6..], ["ARGOCD_EXEC_TIMEOUT-"]);
         assert_eq!(restart[1..3], ["rollout", "restart"]);
         assert_eq!(own.commands(&[]), [""; 0]);
-        let switch = OwnArgoCd { switches_to_agent: true, ..own }.commands(&[]);
+        let switch = Patches { switches_to_agent: true, ..own }.commands(&[]);
         assert!(switch[0].contains(AGENT_AS_REPO_SERVER) && switch[1].contains("restart"), "{switch:?}");
     }
 }

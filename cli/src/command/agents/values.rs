@@ -5,8 +5,9 @@ use tiphys_model::rendering::Rendering;
 use tiphys_model::{AgentName, Mode};
 
 use super::blueprint::{Blueprint, InstallArgoCd, mode_parser};
-use crate::failure::Failure;
-use crate::operator::{Site, status};
+use crate::failure::{Failure, OrFail as _, Remedy as _};
+use crate::operator::Site;
+use crate::operator::status::{self, Row};
 use crate::output::{Format, Table};
 
 /// Print the chart's values for a cluster that is declared in Git
@@ -24,13 +25,14 @@ pub(crate) struct Values {
     /// Name of an agent, whose choice of rendering and whose exclusions then apply
     #[arg(value_name = "NAME")]
     agent: Option<AgentName>,
-    /// Which side owns the Applications: the control plane (managed) or the cluster (autonomous)
-    #[arg(long, value_name = "MODE", default_value = "managed", value_parser = mode_parser())]
-    mode: Mode,
+    /// Which side owns the Applications: the control plane (managed) or the cluster (autonomous); by default as the agent
+    /// reports, or else managed
+    #[arg(long, value_name = "MODE", value_parser = mode_parser())]
+    mode: Option<Mode>,
     /// Where manifests are rendered; by default as the agent's cluster Secret says, or else on the cluster
     #[arg(long, value_name = "WHERE")]
     rendering: Option<Rendering>,
-    /// Let the chart install Argo CD; by default it does, unless the named agent reports one of its cluster's own
+    /// Let the chart install Argo CD; by default as the agent reports, and true without a name
     #[arg(long, action = ArgAction::Set)]
     install_argocd: Option<bool>,
     /// Address at which the cluster reaches the principal; by default from the principal's certificate and Service
@@ -40,12 +42,18 @@ pub(crate) struct Values {
 
 pub(super) async fn run(site: &Site, options: Values) -> Result<(), Failure> {
     let Values { agent, mode, rendering, install_argocd, server } = options;
+    let row = match &agent {
+        Some(agent) => status::row(site, agent).await,
+        None => None,
+    };
+    let reported_mode = row.as_ref().and_then(Row::reported_mode);
+    let mode = mode.or(reported_mode).unwrap_or(Mode::Managed);
     let blueprint = Blueprint::read(site, agent.as_ref(), mode, None).await?;
     let rendering = blueprint.rendering(rendering)?.unwrap_or_default();
     let server = blueprint.server(server.as_deref()).await?;
     let install_argocd = match (install_argocd, &agent) {
         (Some(given), _) => given,
-        (None, Some(agent)) => !has_own_argocd(site, agent).await?,
+        (None, Some(agent)) => is_argocd_in_chart(agent, row.as_ref())?,
         (None, None) => true,
     };
     let install = if install_argocd { InstallArgoCd::True } else { InstallArgoCd::False };
@@ -53,17 +61,11 @@ pub(super) async fn run(site: &Site, options: Values) -> Result<(), Failure> {
     Format::Yaml.print(&values.tree(), Table::default)
 }
 
-/// Returns true if the agent's cluster has an Argo CD that its chart has not installed. Values in Git would overwrite that one,
-/// because Argo CD renders a chart without looking at the cluster.
-async fn has_own_argocd(site: &Site, agent: &AgentName) -> Result<bool, Failure> {
-    let rows = status::rows(site).await;
-    match rows.iter().find(|row| row.agent == agent.as_str()) {
-        Some(row) if row.argocd_in_chart => Ok(false),
-        Some(row) if row.argocd_namespace.is_some() => Ok(true),
-        Some(_) => Err(Failure::usage(format!(
-            "agent {agent} does not report whether its cluster has its own Argo CD"
-        ))
-        .remedy("give --install-argocd true or false")),
-        None => Ok(false),
-    }
+/// Returns true if the agent's chart has installed its Argo CD. This is never guessed: Argo CD renders a chart without looking at
+/// the cluster, so values in Git would overwrite a cluster's own Argo CD.
+fn is_argocd_in_chart(agent: &AgentName, row: Option<&Row>) -> Result<bool, Failure> {
+    row.filter(|row| row.argocd_namespace.is_some())
+        .map(|row| row.argocd_in_chart)
+        .or_fail(format!("no agent {agent} has reported whether its cluster has its own Argo CD"))
+        .remedy("check the name, and give --install-argocd true or false")
 }

@@ -21,7 +21,7 @@ use crate::routing::repositories::{RepositorySecret, patch_with_project, source_
 use crate::sync::spec::inventory::Inventory;
 
 /// Parts of the errors that Git, Helm and registries give without the right Secret, in lower case.
-const ACCESS_ERRORS: [&str; 16] = [
+const ACCESS_ERRORS: [&str; 17] = [
     "failed to list refs",
     "failed to get git client",
     "authenticat",
@@ -38,6 +38,7 @@ const ACCESS_ERRORS: [&str; 16] = [
     "no repository definition",
     "unsupported protocol scheme",
     "could not download",
+    "could not find protocol handler",
 ];
 /// Parts of the repo-server's errors for a plugin that it lacks (`DetectConfigManagementPlugin`).
 const PLUGIN_ERRORS: [&str; 2] = ["find cmp-server plugin", "find plugin supporting"];
@@ -153,9 +154,12 @@ impl Cluster<'_> {
         }
         let words = error.split(|letter: char| letter.is_whitespace() || "\"'`\\,".contains(letter));
         let words: BTreeSet<&str> = words.map(|word| word.trim_end_matches([':', '.'])).collect();
+        // For an alias that no Secret explains, Argo CD has Helm add a repository with that name and no URL.
+        let added = error.split_once("helm repo add ").and_then(|(_, rest)| rest.split_whitespace().next());
         let mut found = Vec::new();
         for word in words {
             let alias = word.strip_prefix('@').or_else(|| word.strip_prefix("alias:"));
+            let alias = alias.or(added.filter(|added| *added == word));
             let url = word.contains("://").then(|| normalize_git_url(word));
             let matches = |secret: &&RepositorySecret<'_>| match (&url, alias) {
                 (Some(url), _) => secret.is_for_dependency(url),

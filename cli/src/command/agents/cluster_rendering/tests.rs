@@ -84,6 +84,15 @@ fn plugins_and_tool_volumes_are_named() {
     pod["containers"][0]["volumeMounts"][0] = mount("tools", "/usr/local/bin/kustomize");
     let text = gaps(&pod);
     assert!(text.contains("sidecars sops.") && text.contains("tools (/usr/local/bin/kustomize)"), "{text}");
+
+    let variables =
+        json!([{"name": "ARGOCD_EXEC_TIMEOUT"}, {"name": "HTTPS_PROXY", "value": "confidential"}]);
+    let main = json!({"name": "repo-server", "env": variables, "envFrom": [{"secretRef": {"name": "keys"}}]});
+    let text = gaps(&json!({"containers": [pod["containers"][1], main]}));
+    assert!(
+        text.contains("sidecars sops.") && text.contains("variables HTTPS_PROXY, of Secret keys."),
+        "{text}"
+    );
 }
 
 #[tokio::test]

@@ -1,6 +1,11 @@
 {{- if include "tiphys-agent.argocd.isInstalled" . }}
 {{- $argocd := .Values.argocd }}
-{{- $maps := dict "cm" (include "tiphys-agent.argocd.entries" $argocd.cm | fromJson) "ssh-known-hosts-cm" dict "tls-certs-cm" dict }}
+{{- /*
+argocd-cm always has an entry, which only Argo CD's server would read. A client-side apply that removes the field `data` also removes
+the agent's entries, and an empty field would keep an Application OutOfSync.
+*/}}
+{{- $settings := mergeOverwrite (dict "admin.enabled" "false") (include "tiphys-agent.argocd.entries" $argocd.cm | fromJson) }}
+{{- $maps := dict "cm" $settings "ssh-known-hosts-cm" dict "tls-certs-cm" dict }}
 {{- $_ := set $maps "cmd-params-cm" (include "tiphys-agent.argocd.params" . | fromJson) }}
 {{- /* A managed agent merges the control plane's entries into these two, and Helm would contend for the same keys. */}}
 {{- if eq (include "tiphys-agent.param" (list . "agent.mode")) "autonomous" }}
@@ -18,11 +23,12 @@ metadata:
     # Applications outlast the release. A reinstalled controller must not sync them without the exclusions that the agent has merged.
     helm.sh/resource-policy: keep
     {{- end }}
-{{- /* Even if it is empty: without the field, a client-side apply that removes the last entry would remove the agent's, too. */}}
-data:{{ if not $data }} {}{{ end }}
-  {{- range $key, $value := $data }}
+{{- with $data }}
+data:
+  {{- range $key, $value := . }}
   {{ quote $key }}: {{ toJson $value }}
   {{- end }}
+{{- end }}
 ---
 {{- end }}
 # The agent adds server.secretkey.

@@ -76,6 +76,10 @@ fn dependency_of_a_chart_is_found_by_the_error() {
         ("failed to add helm repository https://charts.example.com: 401 Unauthorized", "Secret charts"),
         ("`helm dependency build` failed: no repository definition for @own.", "Secret charts"),
         (
+            "`helm repo add own ` failed exit status 1: Error: could not find protocol handler for: ",
+            "Secret charts",
+        ),
+        (
             "`helm dependency build` failed: could not download oci://registry.example.com/a/b: 401",
             "template images",
         ),
