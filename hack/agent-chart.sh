@@ -21,7 +21,7 @@ here() { kubectl --namespace "$namespace" "$@"; }
 versions() { kubectl get "$@" --output 'jsonpath={range .items[*]}{.metadata.uid} {.metadata.resourceVersion}{"\n"}{end}'; }
 kept() { versions crds,applications --all-namespaces; }
 controller_image() { here get statefulset argocd-application-controller --ignore-not-found --output 'jsonpath={..image}'; }
-settings() { here get configmap argocd-cm --output json | jq -r '.data | keys | join(" ")'; }
+settings() { here get configmap argocd-cm --output json | jq -r '.data | keys - ["admin.enabled"] | join(" ")'; }
 
 refuses() { # TEXT COMMAND...
   local said
