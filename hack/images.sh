@@ -5,7 +5,8 @@
 #
 #   localhost/tiphys:VERSION   from the Dockerfile, with the programs that hack/image.sh has put into DIST/amd64 or DIST/arm64
 #   localhost/tools:test       busybox
-#   localhost/argocd:test      Argo CD from its package, with Git; with NIGHTLY_IMAGES=1 also with Helm
+#   localhost/argocd:test      Argo CD from its package, with Git; with NIGHTLY_IMAGES=1 also with Helm and Git over HTTP, and
+#                              also named localhost/mirror/argocd, with the tags v$ARGOCD_VERSION and the next patch release
 #   localhost/redis:test
 #   localhost/crashing:test    Tiphys, killed 30 seconds after each start; only with NIGHTLY_IMAGES=1
 set -euo pipefail
@@ -15,11 +16,13 @@ source hack/tools.sh
 hack/packages.sh podman runc:runc busybox-static git
 export CONTAINERS_CONF=$PWD/hack/containers.conf
 
+other_names=()
 save() { # IMAGE
   local name=${1#*/}
   rm -f "$out/${name%:*}.tar"
-  podman save --quiet --output "$out/${name%:*}.tar" "$1"
-  podman rmi "$1" >/dev/null
+  [ ${#other_names[@]} -eq 0 ] || podman tag "$1" "${other_names[@]}"
+  podman save --quiet --output "$out/${name%:*}.tar" "$1" "${other_names[@]}"
+  podman rmi "$1" "${other_names[@]}" >/dev/null
 }
 
 root=$(mktemp -d)
@@ -69,7 +72,10 @@ add "$(command -v redis-server)"
 pack redis 'ENTRYPOINT ["redis-server"]'
 
 add "$(command -v argocd)" "$(command -v git)" "$(git --exec-path)/git-daemon"
-[ -z "${NIGHTLY_IMAGES:-}" ] || add "$(command -v helm)"
+if [ -n "${NIGHTLY_IMAGES:-}" ]; then
+  add "$(command -v helm)" "$(git --exec-path)"/git-{remote-http,http-backend}
+  other_names=("localhost/mirror/argocd:v"{"$ARGOCD_VERSION","${ARGOCD_VERSION%.*}.$((${ARGOCD_VERSION##*.} + 1))"})
+fi
 for name in server repo-server application-controller applicationset-controller notifications; do
   ln -s argocd "$root/usr/local/bin/argocd-$name"
 done

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Follows a guide of the manual with the charts and Argo CD in real pods, and goes on as an operator would.
 #
-#   hack/pods.sh first-cluster|direct-clusters|gitops|upgrades|cert-manager
+#   hack/pods.sh first-cluster|direct-clusters|gitops|upgrades|cert-manager|same-as-direct|footprint
 #
 # KUBECONFIG has two empty clusters, cluster-0 and cluster-1, whose nodes have the images of hack/images.sh and can be reached from
 # here and from each other. PATH has tiphys. ARGOCD_MANIFESTS is the output of hack/argocd-manifests.sh. The task of the same name in
-# the Makefile provides all that.
+# the Makefile provides all that, and cluster-2 for same-as-direct.
 set -euo pipefail
-guide=${1:?name a guide: first-cluster, direct-clusters, gitops, upgrades or cert-manager}
+guide=${1:?name a guide: first-cluster, direct-clusters, gitops, upgrades, cert-manager, same-as-direct or footprint}
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source hack/tools.sh
 
@@ -49,9 +49,9 @@ says() { # PATTERN COMMAND..., whether it succeeds or not
   grep -E -- "$1" <<<"$said" || { echo "expected $1 from ${*:2}: $said" >&2 && return 1; }
 }
 
-# Runs commands that tiphys has printed, with files of this machine in the place of downloads.
+# Runs commands that tiphys has printed.
 paste_commands() { # TEXT
-  local text=${1/https:\/\/raw.githubusercontent.com\/argoproj\/argo-cd\/v$ARGOCD_VERSION\/manifests/$scratch}
+  local text=$1
   # The binary of a release names charts that are published only after this test.
   [ -z "${TIPHYS_AGENT_CHART:-}" ] || text=${text//"${TIPHYS_AGENT_CHART%/*}"/manifests/helm}
   echo "$text"
@@ -124,6 +124,18 @@ is_deployed() { # MESSAGE NAMESPACE...
     [ "$(edge --namespace "$namespace" get configmap guestbook --output 'jsonpath={.data.message}')" = "$1" ] || return
     edge --namespace "$namespace" rollout status deployment guestbook --timeout 60s || return
   done
+}
+
+# Makes a cluster one that Argo CD manages directly, and sets `server` to its URL.
+manage_directly() { # FUNCTION that runs kubectl there, SECRET, NAME
+  $1 --namespace kube-system create serviceaccount argocd-manager
+  $1 create clusterrolebinding argocd-manager --clusterrole cluster-admin --serviceaccount kube-system:argocd-manager
+  server=$($1 --namespace default get endpointslice kubernetes --output 'jsonpath=https://{.endpoints[0].addresses[0]}:{.ports[0].port}')
+  hub create secret generic "$2" --from-literal "name=$3" --from-literal "server=$server" --from-literal "config=$(
+    $1 config view --flatten --minify --output json | jq --arg token "$($1 --namespace kube-system create token argocd-manager)" \
+      '{bearerToken: $token, tlsClientConfig: {caData: .clusters[0].cluster."certificate-authority-data"}}'
+  )"
+  hub label secret "$2" argocd.argoproj.io/secret-type=cluster
 }
 
 # The variables of the guides.

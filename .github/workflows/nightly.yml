@@ -22,6 +22,8 @@ jobs:
           - previous-release
           - gitops
           - upgrades
+          - same-as-direct
+          - footprint
           - cert-manager
           - fuzz
           - rules
@@ -35,7 +37,7 @@ jobs:
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
-          # `previous-release` builds an earlier commit, and `upgrades` begins with the chart of one.
+          # `previous-release` builds an earlier commit, and `same-as-direct` installs its chart.
           fetch-depth: 0
       - uses: ./.github/actions/task
         with:

@@ -52,7 +52,7 @@ echo "{image: {repository: $image}, params: {principal.destination-based-mapping
 
 follow cert-manager '[123]\.'
 follow first-cluster '2\.'
-tiphys agent add edge-1 --server "$principal:443" --argocd-manifests "$scratch/core-install.yaml" | sh
+tiphys agent add edge-1 --server "$principal:443" | sh
 eventually says 'edge-1 +connected' tiphys status
 log_in
 follow first-cluster '4\.'

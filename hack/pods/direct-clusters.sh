@@ -8,14 +8,8 @@ workloads() {
 
 follow first-cluster 'Before'
 eventually hub get appproject default
-edge --namespace kube-system create serviceaccount argocd-manager
-edge create clusterrolebinding argocd-manager --clusterrole cluster-admin --serviceaccount kube-system:argocd-manager
-server=$(edge --namespace default get endpointslice kubernetes --output 'jsonpath=https://{.endpoints[0].addresses[0]}:{.ports[0].port}')
-hub create secret generic "$secret" --from-literal name=production --from-literal "server=$server" --from-literal "config=$(
-  edge config view --flatten --minify --output json | jq --arg token "$(edge --namespace kube-system create token argocd-manager)" \
-    '{bearerToken: $token, tlsClientConfig: {caData: .clusters[0].cluster."certificate-authority-data"}}'
-)"
-hub label secret "$secret" argocd.argoproj.io/secret-type=cluster env=production
+manage_directly edge "$secret" production
+hub label secret "$secret" env=production
 
 step "an Application by the cluster's URL and one from an ApplicationSet; both prune, and delete their workloads with them"
 spec='"project": "default", "source": {"repoURL": "'$repository'", "path": "guestbook"},
@@ -35,7 +29,6 @@ workloads >"$scratch/before"
 [ "$(wc -l <"$scratch/before")" -eq 4 ]
 
 follow first-cluster '[12]\.'
-follow argo-cd-setup Components
 follow direct-clusters '[0-9]'
 edge delete clusterrolebinding argocd-manager
 commit second

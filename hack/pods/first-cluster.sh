@@ -40,18 +40,16 @@ deploy_database
 eventually says '^200 ClusterRole 200 CustomResourceDefinition 200 Database 200 Pod 200 Role 403 Secret$' open_nodes database
 says '^(403 [A-Za-z]+ ?){6}$' open_nodes database DELETE
 
-step "validate names a wrong password and a wrong address, and its remedies work"
+step "validate names a wrong address of Redis on each side, and its remedies work"
 # Otherwise each `helm upgrade --wait` would take a minute.
-agent --set updateStrategy.minReadySeconds=0,argocd.redisSecret.name=mistyped,resourceProxy.role=view
+agent --set updateStrategy.minReadySeconds=0,params.agent.redis.address=mistyped:6379,resourceProxy.role=view
 paste_remedy redis-unreachable
 principal --set params.principal.redis.server.address=mistyped:6379
 paste_remedy redis-unreachable
 if [ -n "${KUBE_ROUTER:-}" ]; then
-  for side in agent principal; do
-    step "validate names a NetworkPolicy that shuts the $side out of Redis"
-    $side --set networkPolicy.argocdRedis=false
-    paste_remedy redis-unreachable
-  done
+  step "validate names a NetworkPolicy that shuts the principal out of Redis"
+  principal --set networkPolicy.argocdRedis=false
+  paste_remedy redis-unreachable
   step "validate names a NetworkPolicy that shuts the principal out of the repo-server"
   principal --set networkPolicy.argocdRepoServer=false,params.principal.compare-rollout-manifests=true
   paste_remedy repo-server-unreachable
@@ -89,6 +87,9 @@ for side in hub edge; do
 done
 
 step "kubectl through the resource proxy"
+# A principal from before the upgrade breaks its streams when it ends.
+none_is_ending() { hub get pods --output json | jq -e 'all(.items[]; .metadata.deletionTimestamp == null)'; }
+eventually none_is_ending
 eventually says '1 of 1 agent connected' tiphys status
 says '^through$' marked kubectl 1 cluster-0 'for _ in {1..60}; do kubectl --context edge-1 get --raw /version && break; sleep 1; done
   kubectl --context edge-1 -n guestbook exec -i deployment/guestbook -- cat <<<through'
@@ -231,11 +232,12 @@ says 'BEGIN CERTIFICATE' hub get secret argocd-agent-ca --output 'go-template={{
 marked runbooks 3 cluster-0
 [ "$(sort -u "$scratch/marked" | wc -l)" -eq "$(cat docs/src/*.md | grep -c '^<!-- pods -->$')" ]
 
-step "uninstalling leaves the workload, and Argo CD as it was"
+step "uninstalling leaves the Application and its workload, and the control plane's Argo CD as it was"
 release_argocd '{}'
 helm uninstall tiphys-principal --kube-context cluster-0 -n argocd --wait
 helm uninstall tiphys-agent --kube-context cluster-1 -n argocd --wait
 for side in hub edge; do [ -z "$($side get deployments --all-namespaces --selector app.kubernetes.io/part-of=argocd-agent --output name)" ]; done
+[ -z "$(edge get deployments,statefulsets --output name)" ]
 edge get application guestbook
 is_deployed second guestbook
 eventually has_tree_and_logs existing

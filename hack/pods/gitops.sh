@@ -8,7 +8,6 @@ git -C "$fleet" remote add origin "$repository"
 git -C "$fleet" push --set-upstream origin main
 
 follow first-cluster 'Before'
-follow argo-cd-setup Components
 eventually hub get appproject default
 # This takes the place of a webhook, so that no step waits for Argo CD to poll.
 while sleep 3; do hub annotate application control-plane argocd.argoproj.io/refresh=normal >/dev/null 2>&1 || true; done &
@@ -28,10 +27,8 @@ eventually hub wait application tiphys-principal --for 'jsonpath={.status.operat
 tiphys pki dump --cert | diff "$keys/ca.crt" -
 
 step "a rebuilt cluster takes the name without an approval"
-edge delete deployment argocd-agent-agent --cascade=foreground
-edge delete secret tiphys-join argocd-agent-client-tls argocd-agent-ca
-edge delete application guestbook-edge-1
-edge delete namespace guestbook
+helm uninstall tiphys-agent --kube-context cluster-1 -n argocd --wait
+edge delete namespace argocd guestbook
 eventually says 'edge-1 .*disconnected' tiphys agent list
 # The UID of kube-system cannot be changed, so the registry is told that the name has belonged to another cluster.
 hub patch configmap tiphys-agents-f --patch '{"data": {"edge-1": "{\"accepted\": true, \"cluster\": \"former\"}"}}'

@@ -2,9 +2,8 @@
 # Part of hack/pods.sh: the control plane upgrades an agent and its Argo CD from Git, to good and to bad versions. After the
 # installation, no command repairs the cluster directly.
 #
-# FAULTS selects some of the bad versions. The history of the checkout must have the commit in EARLIER_RELEASE.
+# FAULTS selects some of the bad versions.
 
-earlier_release=${EARLIER_RELEASE:-c79e909e}
 read -ra faults <<<"${FAULTS:-missing-image crash-at-once crash-later wrong-address}"
 declare -A values_of=(
   [missing-image]='image.tag=missing'
@@ -13,8 +12,8 @@ declare -A values_of=(
   [wrong-address]='params.agent.server.address=wrong.argocd.svc.cluster.local'
 )
 # Both the good and the bad versions have these values.
-values=(image.pullPolicy=Never updateStrategy.progressDeadlineSeconds=90)
-core_version=v3.4.3 working_image=localhost/argocd:test wait_seconds=600
+values=(image.pullPolicy=Never updateStrategy.progressDeadlineSeconds=90 argocd.redis.image=localhost/redis:test)
+working_image=localhost/argocd:test wait_seconds=600
 
 # Commits the example with this repository as its source, shorter times, and further values for the agent's chart.
 publish() { # MESSAGE KEY=VALUE...
@@ -22,9 +21,9 @@ publish() { # MESSAGE KEY=VALUE...
   parameters=$(jq --null-input --compact-output '$ARGS.positional | map(split("=") | {name: .[0], value: .[1]})' --args "${values[@]}" "${@:2}")
   mkdir -p "$scratch/git/platform"
   for file in docs/examples/platform/*.yaml; do
-    sed -e "s|registry.example.com/charts|$repository|; s|https://github.com/argoproj/argo-cd|$repository|" \
+    sed -e "s|registry.example.com/charts|$repository|; s|quay.io/argoproj/argocd:.*|$working_image|" \
       -e "s|registry.example.com/tiphys|$image|; s|principal.example.com|$principal|" \
-      -e "s|chart: tiphys-agent|path: tiphys-agent|; s|targetRevision: v.*|targetRevision: $core_version|" \
+      -e 's|chart: tiphys-agent|path: tiphys-agent|' \
       -e 's|targetRevision: [0-9].*|targetRevision: v1.0.0|; s|soak: .*|soak: 1m|; s|healthTimeout: .*|healthTimeout: 3m|' \
       -e "s|^\( *\)releaseName: .*|&\n\1parameters: $parameters|" "$file" >"$scratch/git/platform/${file##*/}"
   done
@@ -42,7 +41,7 @@ rollout() { hub get progressiverollout platform --output "jsonpath={.status.$1}"
 has_ended_as() { [ "$(rollout change)" != "$2" ] && says "^$1\$" rollout state; } # STATE EARLIER_CHANGE
 agents() { edge get pods --selector app.kubernetes.io/name=argocd-agent-agent --output name; }
 has_agents() { [ "$(agents | wc -l)" -eq "$1" ]; } # NUMBER
-of_core() { edge get application argocd-core-edge-1 --output "jsonpath={$1}"; } # PATH
+of_chart() { edge get application tiphys-agent-edge-1 --output "jsonpath={$1}"; } # PATH
 # The cluster is asked, because the control plane shows OutOfSync for as long as its spec has the version that was rolled back.
 is_healthy() { says '^Synced Healthy$' edge get application "$1" --output 'jsonpath={.status.sync.status} {.status.health.status}'; } # APPLICATION
 
@@ -97,15 +96,11 @@ survive_faults() { # DESCRIPTION
 
 follow first-cluster 'Before'
 follow first-cluster '[12]\.'
-follow argo-cd-setup Components
 follow upgrade-agents '1\.'
 
-step "an agent with the chart of $earlier_release, and a workload"
-mkdir "$scratch/earlier" "$scratch/git/manifests"
-git -c safe.directory="$PWD" archive "$earlier_release:manifests/helm/tiphys-agent" | tar --extract --directory "$scratch/earlier"
-# A chart takes the image's tag from its appVersion, and the nodes have only the image of this checkout.
-sed -i "s/^appVersion: .*/$(grep '^appVersion: ' manifests/helm/tiphys-agent/Chart.yaml)/" "$scratch/earlier/Chart.yaml"
-tiphys agent add edge-1 --chart "$scratch/earlier" | sed 's/role=read/role=view/' | sh >/dev/null
+step "an agent and its Argo CD from Helm, and a workload"
+# The example's pull policy would otherwise restart Argo CD's pods.
+sh -ec "$(tiphys agent add edge-1) --set image.pullPolicy=Never" >/dev/null
 hub apply --filename - <<JSON
 {"apiVersion": "argoproj.io/v1alpha1", "kind": "Application", "metadata": {"name": "guestbook"},
  "spec": {"project": "default", "source": {"repoURL": "$repository", "path": "guestbook"},
@@ -114,20 +109,17 @@ JSON
 eventually is_deployed first guestbook
 
 cp -r manifests/helm/tiphys-agent "$scratch/git"
-tag v1.0.0
-sed '/^kind: StatefulSet/,/^---/s|localhost/argocd:test|localhost/tools:test|' "$scratch/core-install.yaml" >"$scratch/git/manifests/core-install.yaml"
-# Without this later wave, it would be up to chance whether the sync ends before it stops its own controller.
-cat >>"$scratch/git/manifests/core-install.yaml" <<YAML
----
+# Without this later wave, it would be up to chance whether the sync of a broken controller ends before it stops that controller.
+cat >"$scratch/git/tiphys-agent/templates/later.yaml" <<'YAML'
+{{- if eq .Values.argocd.image "localhost/tools:test" }}
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: later, annotations: {argocd.argoproj.io/sync-wave: "1"}}
+{{- end }}
 YAML
-tag v3.4.99
-cp "$scratch/core-install.yaml" "$scratch/git/manifests"
-tag "$core_version"
+tag v1.0.0
 
-step "a good upgrade from that chart makes nothing anew"
+step "the handover and a good upgrade of the agent make nothing else anew"
 publish upgrade
 follow upgrade-agents '2\.'
 identities >"$scratch/before"
@@ -157,7 +149,7 @@ eventually has_ended_as accepted "$change"
 eventually has_agents 1
 
 step "a broken application controller is repaired through the resource proxy"
-core_version=v3.4.99 publish 'broken controller'
+publish 'broken controller' argocd.image=localhost/tools:test
 eventually says localhost/tools edge get pod argocd-application-controller-0 --output 'jsonpath={.spec.containers[0].image}'
 # The commands of rollouts need a token.
 hub create serviceaccount ops
@@ -168,25 +160,22 @@ eventually says stalled tiphys status
 log_in
 follow upgrade-recovery 'Repair'
 edge rollout status statefulset argocd-application-controller --timeout 3m
-eventually says "^$(git -C "$scratch/git" rev-parse "$core_version")\$" of_core .status.sync.revision
-eventually says '^(Succeeded|Failed)$' of_core .status.operationState.phase
+eventually is_healthy tiphys-agent-edge-1
+eventually says '^(Succeeded|Failed)$' of_chart .status.operationState.phase
 [ -z "$(edge get configmap later --ignore-not-found)" ]
-eventually is_healthy argocd-core-edge-1
 publish revert
-eventually says "^$core_version\$" hub get application argocd-core-edge-1 --output 'jsonpath={.spec.source.targetRevision}'
+has_reverted() { [[ $(hub get application tiphys-agent-edge-1 --output 'jsonpath={.spec}') != *localhost/tools* ]]; }
+eventually has_reverted
 
-step "the cluster gives up its Git access by a commit"
-follow without-git '1\.'
+step "the cluster gives up its Git access by a label and a commit"
+hub label secret cluster-edge-1 tiphys.io/rendering=control-plane --overwrite
 change=$(rollout change)
-values+=(params.agent.repo-server-port=8081)
+values+=(argocd.rendering=control-plane)
 publish 'without Git'
 eventually has_agents 2
 edge rollout status deployment argocd-agent-agent --timeout 3m
 eventually has_ended_as accepted "$change"
-edge patch configmap argocd-cmd-params-cm --type merge --patch '{"data": {"repo.server": "argocd-agent-agent-repo-server:8081"}}'
-edge rollout restart statefulset argocd-application-controller
-edge rollout status statefulset argocd-application-controller --timeout 5m
-edge scale deployment argocd-repo-server --replicas 0
+says '^0$' edge get deployment argocd-repo-server --output 'jsonpath={.spec.replicas}'
 eventually says tiphys-manifests edge get secrets --selector tiphys.io/manifests
 eventually has_agents 1
 
