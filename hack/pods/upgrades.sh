@@ -172,6 +172,10 @@ hub label secret cluster-edge-1 tiphys.io/rendering=control-plane --overwrite
 change=$(rollout change)
 values+=(argocd.rendering=control-plane)
 publish 'without Git'
+# A person's rollback blocks the next change.
+eventually says argocd.rendering hub get application tiphys-agent-edge-1 --output 'jsonpath={.spec}'
+eventually says 'is blocked' tiphys rollout status platform
+tiphys rollout propose platform --change "$change"
 eventually has_agents 2
 edge rollout status deployment argocd-agent-agent --timeout 3m
 eventually has_ended_as accepted "$change"
