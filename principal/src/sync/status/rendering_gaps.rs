@@ -159,7 +159,7 @@ impl Cluster<'_> {
         let mut found = Vec::new();
         for word in words {
             let alias = word.strip_prefix('@').or_else(|| word.strip_prefix("alias:"));
-            let alias = alias.or(added.filter(|added| *added == word));
+            let alias = alias.or_else(|| added.filter(|added| *added == word));
             let url = word.contains("://").then(|| normalize_git_url(word));
             let matches = |secret: &&RepositorySecret<'_>| match (&url, alias) {
                 (Some(url), _) => secret.is_for_dependency(url),
