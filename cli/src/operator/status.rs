@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::Secret;
 use serde::{Deserialize, Serialize};
 use tiphys_core::process::clock;
 use tiphys_kube::cluster_secret::{Summary, selection};
-use tiphys_model::argocd_problem::ArgoCdProblem;
+use tiphys_model::argocd_problem::{ArgoCdProblem, reason};
 use tiphys_model::versions::Versions;
 use tiphys_model::{AgentName, Mode};
 
@@ -410,14 +410,25 @@ impl Row {
             lines.push(format!("warning: on {}, {}", self.agent, output::visible(&problem.message)));
             lines.extend(problem.remedy(&kubectl).map(|remedy| format!("  {remedy}")));
         }
-        if self.argocd_problems.iter().any(ArgoCdProblem::is_difference) {
-            let flag = if self.argocd_in_chart { "" } else { " --overwrite-settings" };
+        let differences = self.argocd_problems.iter().filter(|problem| problem.is_difference());
+        let flags: BTreeSet<&str> = differences.map(|difference| self.upgrade_flag(difference)).collect();
+        if !flags.is_empty() {
+            let flags = String::from_iter(flags);
             lines.push(format!(
-                "  review and run on that cluster what this prints: tiphys agent upgrade {}{flag}",
+                "  review and run on that cluster what this prints: tiphys agent upgrade {}{flags}",
                 self.agent
             ));
         }
         lines
+    }
+
+    /// Returns the flag that `agent upgrade` needs to end a difference, after a space, or an empty text if it needs none.
+    fn upgrade_flag(&self, difference: &ArgoCdProblem) -> &'static str {
+        // The other direction could prune workloads, because the cluster may lack a plugin.
+        if difference.reason == reason::RENDERING_DIFFERS {
+            return " --rendering control-plane";
+        }
+        if self.argocd_in_chart { "" } else { " --overwrite-settings" }
     }
 
     /// Returns true if a person should look at the agent. The states that somebody has asked for, such as a pause or a sleep, are

@@ -23,6 +23,8 @@ pub mod reason {
     pub const SETTINGS_HELD: &str = "SettingsHeld";
     /// Another owner of a ConfigMap keeps reverting the entries of the control plane.
     pub const MERGE_REVERTED: &str = "MergeReverted";
+    /// Only one of the control plane and the agent is set to render at the control plane.
+    pub const RENDERING_DIFFERS: &str = "RenderingDiffers";
     /// The agent cannot apply the restrictions of its cluster Secret.
     pub const RESTRICTIONS_BLOCKED: &str = "RestrictionsBlocked";
     /// The cluster Secret has restrictions, and the agent does not ask for them.
@@ -33,7 +35,8 @@ pub mod reason {
     pub const VERSION_DIFFERS: &str = "VersionDiffers";
 
     /// The reasons that the principal finds, and that `tiphys agent upgrade` ends.
-    pub const DIFFERENCES: [&str; 3] = [RESTRICTIONS_DIFFER, SETTINGS_DIFFER, VERSION_DIFFERS];
+    pub const DIFFERENCES: [&str; 4] =
+        [RENDERING_DIFFERS, RESTRICTIONS_DIFFER, SETTINGS_DIFFER, VERSION_DIFFERS];
     /// The reasons that an agent finds.
     pub const OF_AGENT: [&str; 5] =
         [SECRET_KEY_MISSING, SECRET_KEY_REMOVED, SETTINGS_HELD, MERGE_REVERTED, RESTRICTIONS_BLOCKED];
@@ -43,8 +46,8 @@ pub mod reason {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ArgoCdProblem {
-    /// The kind of problem: `VersionDiffers`, `SettingsDiffer`, `RestrictionsDiffer`, `RestrictionsBlocked`, `SecretKeyMissing`,
-    /// `SecretKeyRemoved`, `SettingsHeld` or `MergeReverted`. Later releases may report others.
+    /// The kind of problem: `VersionDiffers`, `SettingsDiffer`, `RenderingDiffers`, `RestrictionsDiffer`, `RestrictionsBlocked`,
+    /// `SecretKeyMissing`, `SecretKeyRemoved`, `SettingsHeld` or `MergeReverted`. Later releases may report others.
     pub reason: String,
     /// The namespace of the object on the cluster.
     pub namespace: String,

@@ -79,6 +79,7 @@ impl ArgoCdComparison {
             differences = cluster.differences_from(&expected, scope);
         }
         let namespace = cluster.as_ref().map_or(&self.mapping.namespace, |cluster| &cluster.namespace);
+        differences.extend(self.unfinished_switch(agent, namespace));
         differences.extend(self.unsent_restrictions(agent, namespace));
         agent.set_argocd_differences(differences.into_iter().filter_map(ArgoCdProblem::sanitized).collect());
     }
@@ -91,6 +92,29 @@ impl ArgoCdComparison {
             &self.mapping.clusters.names(agent),
         );
         expected
+    }
+
+    /// Returns a problem if the two sides disagree on where manifests are rendered.
+    fn unfinished_switch(&self, agent: &Agent, namespace: &str) -> Option<ArgoCdProblem> {
+        if !agent.is_tiphys() {
+            return None;
+        }
+        let message = match (self.mapping.renders_for(&agent.name), agent.has(Feature::Manifests)) {
+            (true, false) => {
+                "the cluster still renders, but gets no credentials, because the control plane is set to render for it"
+            }
+            (false, true) => {
+                "the cluster asks the control plane to render, but its Secret lacks the label tiphys.io/rendering"
+            }
+            (true, true) | (false, false) => return None,
+        };
+        Some(ArgoCdProblem {
+            reason: reason::RENDERING_DIFFERS.to_owned(),
+            namespace: namespace.to_owned(),
+            name: "repo-server".to_owned(),
+            message: message.to_owned(),
+            keys: Vec::new(),
+        })
     }
 
     fn unsent_restrictions(&self, agent: &Agent, namespace: &str) -> Option<ArgoCdProblem> {

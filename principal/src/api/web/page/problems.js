@@ -33,11 +33,8 @@ function ofState({ state, behind, since, clusterProblem, stall, refusal }) {
 const ofCertificate = (it) => it.isDue && { text: "certificate has not been renewed", aside: expires(it.expiry), tone: tone.expiry(it) };
 
 /** The reasons that `tiphys agent upgrade` ends. */
-const DIFFERENCES = ["VersionDiffers", "SettingsDiffer", "RestrictionsDiffer"];
-
 function ofArgoCd({ name, argocdProblems }) {
-  const remedy = (reason) => (DIFFERENCES.includes(reason) ? `tiphys agent upgrade ${name}` : `tiphys status ${name}`);
-  return argocdProblems.map(({ reason, message }) => ({ text: `${message}; for the remedy, run ${remedy(reason)}`, tone: "warn" }));
+  return argocdProblems.map(({ message }) => ({ text: `${message}; for the remedy, run tiphys status ${name}`, tone: "warn" }));
 }
 
 export function ofCluster(cluster) {

@@ -110,3 +110,15 @@ async fn own_in_cluster_secret_blocks_restrictions() {
     until_restricted(&cluster, &["shop"], false).await;
     until_problems(&fleet, &[]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rendering_label_without_agents_option_differs() {
+    let fleet = fleet(true).await;
+    let control = fleet.at_control(Kind::Repository, EDGE);
+    register_with_namespaces(&fleet, "").await;
+    let labelled = |choice: &str| json!({"metadata": {"labels": {label::RENDERING: choice}}});
+    merge(&control, "cluster-edge", labelled("control-plane")).await;
+    until_problems(&fleet, &["RenderingDiffers repo-server"]).await;
+    merge(&control, "cluster-edge", labelled("cluster")).await;
+    until_problems(&fleet, &[]).await;
+}
