@@ -29,11 +29,12 @@ argocd:
   rendering: ""
   # Image of Argo CD, with its registry and its tag or digest. It is required to install Argo CD.
   image: ""
-  # Replaces the registry in argocd.image and argocd.redis.image, for a cluster with its own mirror.
+  # Replaces the registry in the images of Argo CD and Redis, for a cluster with its own mirror.
   registry: ""
   # Names of image pull Secrets for Argo CD's pods, in addition to the agent's.
   imagePullSecrets: []
   # Entries of argocd-cm, each as {name, value}. Leave out those that a managed agent gets from the control plane.
+  # `tiphys agent upgrade` replaces this list and the next two, so put a cluster's own tuning into controller.env or repoServer.env.
   cm: []
   # Entries of argocd-cmd-params-cm, each as {name, value}. For a key that is newer than this chart, add `variable` with the name of
   # the environment variable that it sets.
@@ -60,6 +61,10 @@ argocd:
     nodeSelector: {}
     # Tolerations. Default: the agent's.
     tolerations: []
+    # Additional labels of the pod.
+    podLabels: {}
+    # Additional annotations of the pod.
+    podAnnotations: {}
     # Additional volumes of the pod.
     volumes: []
     # Additional volume mounts of the container.
@@ -68,6 +73,8 @@ argocd:
     serviceAccountAnnotations: {}
   # The repo-server that the chart installs. It has no pod while the control plane renders.
   repoServer:
+    # Image of the repo-server, if it is not argocd.image. `tiphys agent upgrade` sets it to the control plane's.
+    image: ""
     # Requests and limits. See docs/src/sizing.md.
     resources:
       requests:
@@ -81,12 +88,20 @@ argocd:
     nodeSelector: {}
     # Tolerations. Default: the agent's.
     tolerations: []
+    # Additional labels of the pod.
+    podLabels: {}
+    # Additional annotations of the pod.
+    podAnnotations: {}
     # Additional volumes of the pod.
     volumes: []
     # Additional volume mounts of the container.
     volumeMounts: []
     # Annotations of the ServiceAccount, for example for a cloud's workload identity.
     serviceAccountAnnotations: {}
+    # Mounts the ServiceAccount's token, with which a plugin logs in to Vault.
+    automountServiceAccountToken: false
+    # ConfigMaps and Secrets whose entries become environment variables.
+    envFrom: []
     # Containers of config management plugins. They can mount the volumes var-files and plugins, as in Argo CD's manifests.
     sidecars: []
     # Init containers, for example to copy tools into a volume.
@@ -108,6 +123,10 @@ argocd:
     nodeSelector: {}
     # Tolerations. Default: the agent's.
     tolerations: []
+    # Additional labels of the pod.
+    podLabels: {}
+    # Additional annotations of the pod.
+    podAnnotations: {}
   # For a cluster's own Argo CD: the prefix of the label app.kubernetes.io/name on its pods. That is the name of the operator's ArgoCD
   # resource, or the nameOverride of Argo CD's Helm chart.
   name: argocd
@@ -352,9 +371,9 @@ securityContext:
 priorityClassName: ""
 # Time that a pod gets to shut down.
 terminationGracePeriodSeconds: 30
-# Additional annotations of the pods.
+# Additional annotations of the agent's pods.
 podAnnotations: {}
-# Additional labels of the pods.
+# Additional labels of the agent's pods.
 podLabels: {}
 # Entries for /etc/hosts in the pods of the agent and the repo-server.
 hostAliases: []
@@ -362,7 +381,7 @@ hostAliases: []
 nodeSelector: {}
 # Tolerations of the pods.
 tolerations: []
-# Affinity of the pods.
+# Affinity of the agent's pods.
 affinity: {}
 # Topology spread constraints of the pods.
 topologySpreadConstraints: []

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
 use tiphys_core::process::options::HostPort;
-use tiphys_model::argocd::{Application, label};
+use tiphys_model::argocd::{Application, is_true, label};
 use tiphys_model::argocd_settings::{Place, Scope};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::pattern::NamePattern;
@@ -338,6 +338,12 @@ impl<'a> Blueprint<'a> {
                     .remedy("give --install-argocd false, and set the values argocd.install and argocd.image yourself"));
             }
         };
+        if argocd.configuration.value(Place::Params, "hydrator.enabled").is_some_and(is_true) {
+            output::say(
+                "warning: the chart's Argo CD has no commit server, so Applications with a sourceHydrator fail on this cluster. If it \
+                 has any, install its Argo CD yourself.",
+            );
+        }
         values.set("argocd.install", install);
         argocd.fill_in_images(values);
         self.fill_in_settings(argocd, values, rendering).await

@@ -150,15 +150,15 @@ async fn gaps_of_cluster(
     match list(&secrets, repositories).await {
         Some(secrets) => warnings.extend(gap_in_credentials(site, agent, mode, settings, &secrets).await),
         None => {
-            notes.push("note: cannot list the repository Secrets, to find those that the cluster will lack")
+            notes.push("note: cannot list the repository Secrets, to find those that the cluster will lack");
         }
     }
     match site.list::<Deployment>().await {
         Ok(deployments) => {
-            warnings.extend(deployments.iter().filter_map(repo_server_pod).flat_map(gaps_in_tools))
+            warnings.extend(deployments.iter().filter_map(repo_server_pod).flat_map(gaps_in_tools));
         }
         Err(_) => {
-            notes.push("note: cannot read Argo CD's repo-server, to find plugins that the cluster will lack")
+            notes.push("note: cannot read Argo CD's repo-server, to find plugins that the cluster will lack");
         }
     }
 
@@ -319,6 +319,12 @@ fn gaps_in_tools(pod: &PodSpec) -> Vec<String> {
              renders as plain YAML, which can prune its workloads. Add them under argocd.repoServer in the agent's values."
         ));
     }
+    if !plugins.is_empty() && pod.automount_service_account_token != Some(false) {
+        warnings.push(
+            "note: if a plugin logs in with the pod's token, as to Vault, also set argocd.repoServer.automountServiceAccountToken"
+                .to_owned(),
+        );
+    }
     if !tools.is_empty() {
         warnings.push(format!(
             "warning: the cluster's repo-server will lack the volumes {tools}. If they have tools or keys that Applications need, add \
@@ -329,7 +335,7 @@ fn gaps_in_tools(pod: &PodSpec) -> Vec<String> {
     if !variables.is_empty() {
         warnings.push(format!(
             "warning: the cluster's repo-server will lack the variables {variables}. If it needs them, as for a proxy, add them under \
-             argocd.repoServer.env in the agent's values."
+             argocd.repoServer, as env or envFrom, in the agent's values."
         ));
     }
     warnings

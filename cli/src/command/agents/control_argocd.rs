@@ -17,6 +17,8 @@ use crate::output;
 pub(super) struct ControlArgoCd {
     /// The image of the controller or, if that is scaled to 0, of the repo-server. It is `None` if neither runs in a pod.
     pub(super) image: Option<String>,
+    /// `None` unless the repo-server has an image of its own, as it does for additional tools.
+    repo_server_image: Option<String>,
     /// `None` for an external or a highly available Redis. The chart's default then applies.
     redis_image: Option<String>,
     pub(super) pull_secrets: BTreeSet<String>,
@@ -32,8 +34,10 @@ impl ControlArgoCd {
         let container = |name: &str| components.get(name).map(|component| &component.container);
         let image = |name: &str| container(name)?.image.clone();
         let used = [CONTROLLER, REPO_SERVER, REDIS].into_iter().filter_map(|name| components.get(name));
+        let main_image = image(CONTROLLER).or_else(|| image(REPO_SERVER));
         Ok(Some(Self {
-            image: image(CONTROLLER).or_else(|| image(REPO_SERVER)),
+            repo_server_image: image(REPO_SERVER).filter(|own| Some(own) != main_image.as_ref()),
+            image: main_image,
             redis_image: image(REDIS),
             pull_secrets: used.flat_map(|component| component.pull_secrets.clone()).collect(),
             configuration: Configuration::read(Sources {
@@ -51,6 +55,8 @@ impl ControlArgoCd {
                 values.set(path, image.as_str());
             }
         }
+        // An empty value removes the image that an earlier command has set.
+        values.set("argocd.repoServer.image", self.repo_server_image.as_deref().unwrap_or_default());
         if !self.pull_secrets.is_empty() {
             values.set("argocd.imagePullSecrets", json!(self.pull_secrets));
         }

@@ -35,6 +35,11 @@ argocd:
     nodeSelector: {pool: large}
     resources: {requests: {cpu: 1, memory: 1Gi}, limits: {memory: 4Gi}}
   repoServer:
+    image: example.com/argocd-with-sops:v3.4.3
+    podLabels: {iam.example.com/use: "true"}
+    podAnnotations: {mesh.example.com/inject: "false"}
+    automountServiceAccountToken: true
+    envFrom: [{secretRef: {name: vault}}]
     env: [{name: ARGOCD_EXEC_TIMEOUT, value: 5m}]
     serviceAccountAnnotations: {iam.example.com/role: charts}
     volumes: [{name: tools, emptyDir: {}}]

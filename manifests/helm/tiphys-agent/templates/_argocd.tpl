@@ -191,16 +191,22 @@ because server-side apply refuses duplicates.
 {name: REDIS_PASSWORD, valueFrom: {secretKeyRef: {name: argocd-redis, key: auth}}}
 {{- end }}
 
-{{- /* The metadata of a component's pod: (list . "redis") */ -}}
+{{- /* The metadata of a component's pod: (list . "redis" $values) */ -}}
 {{- define "tiphys-agent.argocd.podMetadata" -}}
 {{- $root := first . -}}
+{{- $component := index . 1 -}}
 labels:
-  {{- include "tiphys-agent.argocd.labels" (last .) | nindent 2 }}
-  {{- include "tiphys-agent.podLabels" (list $root dict) | nindent 2 }}
-{{- if ne (last .) "redis" }}
+  {{- include "tiphys-agent.argocd.labels" $component | nindent 2 }}
+  {{- include "tiphys-agent.podLabels" (list $root (omit (default dict (last .).podLabels) "tiphys.io/argocd")) | nindent 2 }}
+{{- $annotations := merge dict (default dict (last .).podAnnotations) }}
+{{- /* Restarts the pod when settings change: parameters and timeouts are read at start. */}}
+{{- if ne $component "redis" }}
+{{- $settings := print (include "tiphys-agent.argocd.entries" $root.Values.argocd.cm) (include "tiphys-agent.argocd.params" $root) }}
+{{- $_ := set $annotations "checksum/settings" (sha256sum $settings) }}
+{{- end }}
+{{- with $annotations }}
 annotations:
-  # Restarts the pod when settings change: parameters and timeouts are read at start.
-  checksum/settings: {{ print (include "tiphys-agent.argocd.entries" $root.Values.argocd.cm) (include "tiphys-agent.argocd.params" $root) | sha256sum }}
+  {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 

@@ -22,7 +22,7 @@ spec:
       {{- include "tiphys-agent.argocd.selector" $component | nindent 6 }}
   template:
     metadata:
-      {{- include "tiphys-agent.argocd.podMetadata" (list . $component) | nindent 6 }}
+      {{- include "tiphys-agent.argocd.podMetadata" (list . $component $values) | nindent 6 }}
     spec:
       {{- include "tiphys-agent.argocd.pod" (list . $component $values) | nindent 6 }}
       automountServiceAccountToken: true

@@ -18,7 +18,7 @@ spec:
       {{- include "tiphys-agent.argocd.selector" "redis" | nindent 6 }}
   template:
     metadata:
-      {{- include "tiphys-agent.argocd.podMetadata" (list . "redis") | nindent 6 }}
+      {{- include "tiphys-agent.argocd.podMetadata" (list . "redis" $values) | nindent 6 }}
     spec:
       {{- include "tiphys-agent.argocd.pod" (list . "redis" $values) | nindent 6 }}
       automountServiceAccountToken: true

@@ -1,6 +1,8 @@
 {{- if include "tiphys-agent.argocd.isInstalled" . }}
 {{- $values := default dict .Values.argocd.repoServer }}
 {{- $resources := default (fromYaml "{requests: {cpu: 20m, memory: 64Mi}, limits: {memory: 1Gi}}") $values.resources }}
+{{- $image := include "tiphys-agent.argocd.image" . }}
+{{- with $values.image }}{{ $image = include "tiphys-agent.argocd.fromRegistry" (list $ .) }}{{ end }}
 {{- $metadata := include "tiphys-agent.argocd.metadata" (list . "repo-server") }}
 {{ include "tiphys-agent.argocd.serviceAccount" (list . "repo-server" $values) }}
 ---
@@ -18,16 +20,16 @@ spec:
       {{- include "tiphys-agent.argocd.selector" "repo-server" | nindent 6 }}
   template:
     metadata:
-      {{- include "tiphys-agent.argocd.podMetadata" (list . "repo-server") | nindent 6 }}
+      {{- include "tiphys-agent.argocd.podMetadata" (list . "repo-server" $values) | nindent 6 }}
     spec:
       {{- include "tiphys-agent.argocd.pod" (list . "repo-server" $values) | nindent 6 }}
-      automountServiceAccountToken: false
+      automountServiceAccountToken: {{ default false $values.automountServiceAccountToken }}
       {{- if or $values.sidecars $values.initContainers }}
       initContainers:
         {{- if $values.sidecars }}
         # The sidecar of a plugin starts this binary.
         - name: copy-plugin-server
-          image: {{ include "tiphys-agent.argocd.image" . }}
+          image: {{ $image }}
           command: [cp, -f, /usr/local/bin/argocd, /var/run/argocd/argocd-cmp-server]
           {{- include "tiphys-agent.argocd.container" (list . $resources) | nindent 10 }}
           volumeMounts:
@@ -39,7 +41,7 @@ spec:
       {{- end }}
       containers:
         - name: argocd-repo-server
-          image: {{ include "tiphys-agent.argocd.image" . }}
+          image: {{ $image }}
           # These are arguments, so that the image's entrypoint reaps the processes that Git leaves behind.
           args: [/usr/local/bin/argocd-repo-server]
           {{- include "tiphys-agent.argocd.container" (list . $resources) | nindent 10 }}
@@ -69,6 +71,10 @@ spec:
           env:
             {{- $helm := dict "HELM_CACHE_HOME" "/helm-working-dir" "HELM_CONFIG_HOME" "/helm-working-dir" "HELM_DATA_HOME" "/helm-working-dir" }}
             {{- include "tiphys-agent.argocd.environment" (list . $helm $values.env) | trim | nindent 12 }}
+          {{- with $values.envFrom }}
+          envFrom:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
         {{- with $values.sidecars }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
