@@ -77,7 +77,9 @@ fn describe(
     ArgoCdInstallation {
         namespace: namespace.to_owned(),
         image: pod.and_then(|pod| pod.container.image.clone()).unwrap_or_default(),
-        is_in_chart: pod.is_some_and(|pod| pod.is_in_chart),
+        repo_server_image: repo_server.and_then(|pod| pod.container.image.clone()).unwrap_or_default(),
+        // Pods come first, because the chart's ConfigMap outlasts its release.
+        is_in_chart: pod.map_or_else(|| has_chart_label(cm.labels()), |pod| pod.is_in_chart),
         configuration: Configuration::read(sources),
     }
 }
@@ -85,13 +87,17 @@ fn describe(
 fn component_pod(pod: Pod) -> Option<ComponentPod> {
     let name = pod.labels().get(NAME_LABEL)?;
     let component = [CONTROLLER, REPO_SERVER].into_iter().find(|component| name.ends_with(component))?;
-    let (chart_key, chart_value) = CHART_LABEL;
-    let is_in_chart = pod.labels().get(chart_key).is_some_and(|value| value == chart_value);
+    let is_in_chart = has_chart_label(pod.labels());
     if pod.status?.phase.as_deref() != Some("Running") {
         return None;
     }
     let container = main_container(&pod.spec?.containers, component)?.clone();
     Some(ComponentPod { component, created: pod.metadata.creation_timestamp, container, is_in_chart })
+}
+
+fn has_chart_label(labels: &BTreeMap<String, String>) -> bool {
+    let (key, expected) = CHART_LABEL;
+    labels.get(key).is_some_and(|value| value == expected)
 }
 
 #[cfg(test)]
@@ -117,5 +123,13 @@ mod tests {
             Some((image.to_owned(), component_pod(serde_json::from_value(pod).unwrap())?))
         });
         assert_eq!(describe("argocd", &ConfigMap::default(), None, &pods.collect()).image, "new");
+    }
+
+    #[test]
+    fn argocd_of_chart_is_known_while_no_pod_runs() {
+        let (key, value) = CHART_LABEL;
+        let of_chart = serde_json::from_value(json!({"metadata": {"labels": {key: value}}})).unwrap();
+        assert!(describe("argocd", &of_chart, None, &BTreeMap::new()).is_in_chart);
+        assert!(!describe("argocd", &ConfigMap::default(), None, &BTreeMap::new()).is_in_chart);
     }
 }

@@ -8,7 +8,7 @@ use super::argocd_settings::{Configuration, Place, Scope};
 use super::text::{abridged, joined};
 use super::versions::{MinorVersion, argocd_version, image_tag, sanitized};
 
-/// The label that the agent's chart gives to the pods of the Argo CD that it installs.
+/// The label that the agent's chart gives to the pods and ConfigMaps of the Argo CD that it installs.
 pub const CHART_LABEL: (&str, &str) = ("tiphys.io/argocd", "agent-chart");
 
 /// One Argo CD, as the principal or the agent beside it sees it.
@@ -18,6 +18,8 @@ pub struct ArgoCdInstallation {
     pub namespace: String,
     /// The image of the application controller or, if none runs, of the repo-server. It is empty if neither runs.
     pub image: String,
+    /// The image of the repo-server, which may have additional tools. It is empty if none runs.
+    pub repo_server_image: String,
     /// True if the agent's chart has installed this Argo CD.
     pub is_in_chart: bool,
     pub configuration: Configuration,
@@ -30,6 +32,7 @@ impl ArgoCdInstallation {
         Self {
             namespace: abridged(&self.namespace),
             image: abridged(&self.image),
+            repo_server_image: abridged(&self.repo_server_image),
             is_in_chart: self.is_in_chart,
             configuration: self.configuration.bounded(),
         }
@@ -42,6 +45,9 @@ impl ArgoCdInstallation {
             let message = format!("Argo CD is {own}, but {expected} at the control plane");
             let problem = self.problem(reason::VERSION_DIFFERS, "application-controller", message);
             problems.push(problem);
+        } else if let Some((own, expected)) = self.different_repo_servers(control) {
+            let message = format!("the repo-server's image is {own}, but {expected} at the control plane");
+            problems.push(self.problem(reason::VERSION_DIFFERS, "repo-server", message));
         }
         for (place, keys) in control.configuration.differences(&self.configuration, scope) {
             let what = match place {
@@ -83,12 +89,25 @@ impl ArgoCdInstallation {
         };
         (!is_same).then(|| (sanitized(own), sanitized(expected)))
     }
+
+    /// Returns the images of the chart's repo-server and of the control plane's, if both run and differ. Paths and digests do not
+    /// count, because a mirror or an admission webhook changes them.
+    fn different_repo_servers<'a>(&'a self, control: &'a Self) -> Option<(&'a str, &'a str)> {
+        let own = name_and_tag(&self.repo_server_image)?;
+        let expected = name_and_tag(&control.repo_server_image)?;
+        (self.is_in_chart && own != expected).then_some((own, expected))
+    }
 }
 
 /// Returns Argo CD's own container among those of a `component`'s pod, such as `repo-server`. A plugin or a service mesh may put
 /// its sidecar first.
 pub fn main_container<'a>(containers: &'a [Container], component: &str) -> Option<&'a Container> {
     containers.iter().find(|container| container.name.ends_with(component)).or_else(|| containers.first())
+}
+
+fn name_and_tag(image: &str) -> Option<&str> {
+    let without_digest = image.split('@').next()?;
+    without_digest.rsplit('/').next().filter(|name| !name.is_empty())
 }
 
 fn digest_of(image: &str) -> Option<&str> {
@@ -99,6 +118,23 @@ fn digest_of(image: &str) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn repo_server_of_chart_differs_in_name_or_tag() {
+        let of = |image: &str| ArgoCdInstallation {
+            repo_server_image: image.to_owned(),
+            is_in_chart: true,
+            ..ArgoCdInstallation::default()
+        };
+        for (cluster, differs) in [
+            ("edge:5000/mirror/sops:1@sha256:aa", false),
+            ("", false),
+            ("hub/sops:2", true),
+            ("hub/argocd:1", true),
+        ] {
+            assert_eq!(of(cluster).different_repo_servers(&of("hub/sops:1")).is_some(), differs, "{cluster}");
+        }
+    }
 
     #[test]
     fn version_of_chart_is_exact_and_own_is_minor() {
