@@ -22,15 +22,19 @@ async fn with_argocd() -> Operator {
         .create(&PostParams::default(), &map)
         .await
         .unwrap();
-    let labels = json!({"app.kubernetes.io/part-of": "argocd", "app.kubernetes.io/component": "application-controller"});
     let container = json!({"name": "main", "image": IMAGE, "args": ["--server-side-diff-enabled"]});
+    add_component(&operator, "application-controller", container).await;
+    operator
+}
+
+async fn add_component(operator: &Operator, name: &str, container: Value) {
+    let labels = json!({"app.kubernetes.io/part-of": "argocd", "app.kubernetes.io/component": name});
     let pod = json!({"containers": [container], "imagePullSecrets": [{"name": "mirror"}]});
     let spec = json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
-    let controller =
-        serde_json::from_value(json!({"metadata": {"name": "controller", "labels": labels}, "spec": spec}));
-    let deployments = Api::<Deployment>::namespaced(client.clone(), "argocd");
-    deployments.create(&PostParams::default(), &controller.unwrap()).await.unwrap();
-    operator
+    let deployment =
+        serde_json::from_value(json!({"metadata": {"name": name, "labels": labels}, "spec": spec}));
+    let deployments = Api::<Deployment>::namespaced(operator.control.client.clone(), "argocd");
+    deployments.create(&PostParams::default(), &deployment.unwrap()).await.unwrap();
 }
 
 async fn values(operator: &Operator, flags: &str) -> Value {
@@ -46,6 +50,7 @@ async fn values_have_image_and_settings_that_are_not_sent() {
         "install": true,
         "rendering": "cluster",
         "image": IMAGE,
+        "repoServer": {"image": ""},
         "imagePullSecrets": ["mirror"],
         "cm": [{"name": "installationID", "value": "a"}],
         "params": [{"name": "controller.diff.server.side", "value": "true"}],
@@ -109,4 +114,27 @@ async fn upgrade_changes_choices_of_cluster_only_on_request() {
     let secret = operator.secret(&operator.control, "cluster-edge-1").await;
     assert_eq!(secret.labels()["tiphys.io/rendering"], "control-plane");
     assert!(upgrade("").await.contains("argocd.rendering=control-plane"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn upgrade_on_cluster_of_other_agent_is_refused() {
+    let operator = with_argocd().await;
+    operator.does("agent create edge-1").await;
+    operator.does("agent create edge-2").await;
+    operator.does_to_agent("pki issue agent edge-1").await;
+    operator.does_to_agent("agent upgrade edge-1 --mode managed").await;
+
+    let line = format!("agent upgrade edge-2 --mode managed --agent-kubeconfig {}", operator.edge.kubeconfig);
+    let refused = operator.run(&line).await;
+    assert!(refused.stderr.contains("runs the agent edge-1"), "{}", refused.stderr);
+    assert_eq!((refused.code, refused.stdout.as_str()), (Some(1), ""));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn values_have_own_image_of_repo_server() {
+    let operator = with_argocd().await;
+    add_component(&operator, "repo-server", json!({"name": "main", "image": "example.com/sops:1"})).await;
+    let argocd = &values(&operator, "").await["argocd"];
+    assert_eq!(argocd["image"], IMAGE);
+    assert_eq!(argocd["repoServer"]["image"], "example.com/sops:1");
 }

@@ -1,8 +1,11 @@
 //! `agent upgrade`: prints the command that brings a cluster's agent and Argo CD to the control plane's versions and settings.
 
+use std::time::Duration;
+
 use clap::Args;
 use kube::api::ListParams;
 use serde_json::{Map, Value, json};
+use tiphys_core::security::pki::Certificate;
 use tiphys_kube::kinds;
 use tiphys_kube::lists::list_all;
 use tiphys_model::argocd::{Application, ResourceStatus};
@@ -17,10 +20,10 @@ use super::blueprint::{Blueprint, mode_parser};
 use super::cluster_rendering::warn_of_gaps;
 use super::helm_values::Release;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
-use crate::operator::cluster_secrets::not_registered;
+use crate::operator::cluster_secrets::{cluster_secrets, clusters_of, not_registered};
 use crate::operator::shell::{self, quoted};
 use crate::operator::status::{self, Row};
-use crate::operator::{DryRun, Site, Targets};
+use crate::operator::{DryRun, Site, Targets, names, write};
 use crate::output;
 
 /// The workloads that read Argo CD's settings on a cluster, as arguments of kubectl.
@@ -29,6 +32,9 @@ const WORKLOADS: &str = "deployments,statefulsets --selector \
 
 /// The address at which the agent of the chart serves manifests.
 const AGENT_AS_REPO_SERVER: &str = "argocd-agent-agent-repo-server:8081";
+
+/// How long to wait for the agent's cluster, which need not be reachable.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Print the command that upgrades a cluster's agent and Argo CD
 #[derive(Debug, Args)]
@@ -69,6 +75,7 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Upgrade) -> Res
     let cluster = targets.agent_access()?;
     let row = status::row(site, &agent).await;
     let namespace = targets.agent_namespace_or(row.as_ref().and_then(|row| row.argocd_namespace.clone()))?;
+    check_cluster(site, targets, &agent, &namespace).await?;
     let reported_mode = row.as_ref().and_then(Row::reported_mode);
     let mode = reported_mode
         .or(mode)
@@ -89,7 +96,16 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Upgrade) -> Res
         if chosen == Rendering::ControlPlane {
             warn_of_apps_of_apps(site, &agent, &blueprint).await;
         }
+        let was_at_control_plane = blueprint.rendering(None)? == Some(Rendering::ControlPlane);
         blueprint.record_rendering(chosen, dry_run).await?;
+        if !dry_run && was_at_control_plane != (chosen == Rendering::ControlPlane) {
+            let other = if was_at_control_plane { Rendering::ControlPlane } else { Rendering::Cluster };
+            output::say(&format!(
+                "warning: until the command below has run, the cluster may get no new commits; to undo this, repeat it with \
+                 --rendering {}",
+                other.as_str()
+            ));
+        }
     }
 
     let release =
@@ -106,6 +122,12 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Upgrade) -> Res
     }
     match mode {
         Mode::Managed if !is_in_chart => explain_own_argocd(&problems, overwrite_settings, chosen),
+        Mode::Managed if problems.iter().any(|problem| problem.reason == reason::SETTINGS_DIFFER) => {
+            output::say(
+                "note: for a setting that somebody has changed on the cluster, add --overwrite-settings here, and --force-conflicts \
+                 to Helm 4",
+            );
+        }
         Mode::Autonomous if !overwrite_settings => {
             output::say(
                 "note: an autonomous cluster keeps its settings, unless you add --overwrite-settings",
@@ -115,6 +137,33 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Upgrade) -> Res
     }
     output::say(&format!("Run this against the cluster of {agent}:\n"));
     output::line(&commands.join(" &&\n"))
+}
+
+/// Refuses a chosen cluster on which another agent runs, because the command would give it this agent's exclusions. A cluster that
+/// cannot be read from here passes: the command may be meant for another machine.
+async fn check_cluster(
+    site: &Site,
+    targets: &Targets,
+    agent: &AgentName,
+    namespace: &str,
+) -> Result<(), Failure> {
+    let found = tokio::time::timeout(LOOKUP_TIMEOUT, name_in_certificate(targets, namespace)).await;
+    let Some(other) = found.ok().flatten().filter(|found| found != agent) else { return Ok(()) };
+    // With some methods of authentication, a certificate's name is not that of its agent.
+    let secrets = cluster_secrets(site, &other).await?;
+    if clusters_of(site, &secrets).await.secret_name(&other).is_none() {
+        return Ok(());
+    }
+    Err(Failure::new(format!("the chosen cluster runs the agent {other}, not {agent}"))
+        .remedy(format!("give --agent-context with the context of {agent}")))
+}
+
+/// Returns the common name of the agent's certificate on the chosen cluster.
+async fn name_in_certificate(targets: &Targets, namespace: &str) -> Option<AgentName> {
+    let cluster = Site { namespace: namespace.to_owned(), ..targets.agent_cluster().await.ok()? };
+    let entries = write::read(&cluster, names::CLIENT_TLS).await.ok()??.data?;
+    let certificate = Certificate::from_pem(&entries.get("tls.crt")?.0).ok()?;
+    AgentName::new(&certificate.common_name?).ok()
 }
 
 /// Warns of the agent's Applications that create others on its cluster, because the control plane cannot render those.
@@ -139,7 +188,7 @@ async fn warn_of_apps_of_apps(site: &Site, agent: &AgentName, blueprint: &Bluepr
 
 /// Tells the user what the command does, and cannot do, for an Argo CD that another tool has installed.
 fn explain_own_argocd(problems: &[ArgoCdProblem], overwrite_settings: bool, chosen: Option<Rendering>) {
-    for problem in problems.iter().filter(|problem| problem.is_difference()) {
+    for problem in problems.iter().filter(|it| it.is_difference() && it.reason != reason::RENDERING_DIFFERS) {
         let remedy = if problem.reason == reason::VERSION_DIFFERS {
             "upgrade it with the tool that has installed it"
         } else if overwrite_settings {
