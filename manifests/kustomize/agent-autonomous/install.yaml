@@ -175,7 +175,7 @@ rules:
   # Argo CD's settings, the cluster's facts, and local pauses.
   - apiGroups: [""]
     resources: [configmaps]
-    resourceNames: [argocd-cm, argocd-cmd-params-cm, tiphys-cluster-facts, tiphys-control]
+    resourceNames: [argocd-cm, tiphys-cluster-facts, tiphys-control]
     verbs: [get, list, watch]
   # The standby's address, for a restart while the active site is down.
   - apiGroups: [""]
@@ -194,7 +194,7 @@ rules:
   # Argo CD's version and settings, the cause of a stalled controller, and the old pod of a rolling update.
   - apiGroups: [""]
     resources: [pods]
-    verbs: [list, watch]
+    verbs: [list]
   # A stall of the application controller, for a restart during it.
   - apiGroups: [""]
     resources: [configmaps]

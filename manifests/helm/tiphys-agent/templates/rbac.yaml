@@ -15,7 +15,7 @@ rules:
   # Argo CD's settings, the cluster's facts, and local pauses.
   - apiGroups: [""]
     resources: [configmaps]
-    resourceNames: [argocd-cm, argocd-cmd-params-cm, tiphys-cluster-facts, tiphys-control]
+    resourceNames: [argocd-cm, {{ if $managed }}argocd-cmd-params-cm, {{ end }}tiphys-cluster-facts, tiphys-control]
     verbs: [get, list, watch]
   # The standby's address, for a restart while the active site is down.
   - apiGroups: [""]
@@ -49,7 +49,7 @@ rules:
   # Argo CD's version and settings, the cause of a stalled controller, and the old pod of a rolling update.
   - apiGroups: [""]
     resources: [pods]
-    verbs: [list, watch]
+    verbs: [list{{ if $managed }}, watch{{ end }}]
 {{- if not (has (include "tiphys-agent.param" (list . "agent.controller-timeout")) (list "0" "0s")) }}
   # A stall of the application controller, for a restart during it.
   - apiGroups: [""]
