@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{DynamicObject, Patch, PatchParams, PostParams};
 use kube::config::{KubeConfigOptions, Kubeconfig};
@@ -198,9 +199,18 @@ async fn create_rollouts(client: &Client) {
     }
 }
 
+async fn create_different_settings(stage: &Stage) {
+    for (client, id) in [(&stage.control.client, "control"), (&stage.edge.client, "edge")] {
+        let map = json!({"metadata": {"name": "argocd-cm"}, "data": {"installationID": id}});
+        let maps = Api::<ConfigMap>::namespaced(client.clone(), "argocd");
+        maps.create(&PostParams::default(), &serde_json::from_value(map).unwrap()).await.unwrap();
+    }
+}
+
 /// Triggers every event that the queried metrics count.
 async fn live(stage: &Stage, metrics: [u16; 2]) -> (Process, Process) {
     create_rollouts(&stage.control.client).await;
+    create_different_settings(stage).await;
     let [for_principal, for_agent] = metrics.map(|port| format!("--metrics-port={port}"));
     let (mut principal, port) = stage.control.principal_with(&[
         &for_principal,

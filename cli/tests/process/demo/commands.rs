@@ -90,6 +90,8 @@ const AT_FIRST_SITE: Lines = &[
     ("tiphys fleet stats", "change_streams"),
     ("tiphys fleet state && tiphys fleet acks", "cluster-2"),
     ("tiphys agent add edge-8 --ttl 7d", "join.token="),
+    ("tiphys agent values --install-argocd false", "agent.mode: managed"),
+    ("tiphys agent upgrade cluster-1 --agent-context cluster-1", "helm upgrade"),
     ("tiphys agent create edge-9", "created Secret argocd/cluster-edge-9"),
     ("tiphys agent list --output wide", "connected"),
     ("tiphys agent list --output json", r#""agent": ""#),
