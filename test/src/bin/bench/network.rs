@@ -95,8 +95,9 @@ impl Namespace {
             let service =
                 self.services.iter().rfind(|it| it.metadata.name.as_deref() == Some(name))?.spec.as_ref()?;
             let pod = self.pod(service.selector.clone()?).ok();
-            let target = service.ports.iter().flatten().find(|it| it.port == port)?.target_port.as_ref()?;
-            Some((pod, number(target, Some(pod?))?))
+            let service_port = service.ports.iter().flatten().find(|it| it.port == port)?;
+            let target = service_port.target_port.clone().unwrap_or(IntOrString::Int(port));
+            Some((pod, number(&target, Some(pod?))?))
         };
         target().with_context(|| format!("no Service leads from {address} to the port of a pod"))
     }
