@@ -18,7 +18,7 @@ roll_back() { helm rollback agent "$1" --namespace "$namespace" >/dev/null; }
 uninstall() { helm uninstall agent --namespace "$namespace" >/dev/null; }
 here() { kubectl --namespace "$namespace" "$@"; }
 # Any write to one of these objects changes the output.
-versions() { kubectl get "$@" --output 'jsonpath={range .items[*]}{.metadata.uid} {.metadata.resourceVersion}{"\n"}{end}'; }
+versions() { kubectl get "$@" --output 'jsonpath={range .items[*]}{.metadata.name} {.metadata.uid} {.metadata.resourceVersion}{"\n"}{end}'; }
 kept() { versions crds,applications --all-namespaces; }
 controller_image() { here get statefulset argocd-application-controller --ignore-not-found --output 'jsonpath={..image}'; }
 settings() { here get configmap argocd-cm --output json | jq -r '.data | keys - ["admin.enabled"] | join(" ")'; }
@@ -32,7 +32,8 @@ refuses() { # TEXT COMMAND...
 }
 
 create_application() {
-  kubectl wait --for condition=Established crd/applications.argoproj.io >/dev/null
+  # Until then, the API server itself writes to them.
+  kubectl wait --for condition=Established crds --all >/dev/null
   here create --filename - >/dev/null <<'YAML'
 {apiVersion: argoproj.io/v1alpha1, kind: Application, metadata: {name: shop}, spec: {project: default, destination: {name: in-cluster}}}
 YAML
@@ -89,7 +90,7 @@ check_own_argocd() {
   roll_back 1
   refuses 'cannot be imported' release "${with_argocd[@]}" --set argocd.install=true
   uninstall
-  [ "$(state)" = "$before" ]
+  state | diff - <(echo "$before")
 
   # A second Argo CD shares the CRDs.
   before=$(kept)
