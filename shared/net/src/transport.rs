@@ -13,6 +13,7 @@ mod detect_http;
 mod dial;
 mod error;
 mod grpc_server;
+mod http_connect;
 mod listen;
 mod ping_limiter;
 pub mod proxy;

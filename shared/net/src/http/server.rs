@@ -50,6 +50,8 @@ pub struct HttpServer {
     pub on_failure: Option<OnFailure>,
     pub header_case: HeaderCase,
     pub wrap: Option<Wrap>,
+    /// Whether clients may name this port as their HTTP proxy. See [`transport::Incoming::with_http_connect`].
+    pub accepts_http_connect: bool,
 }
 
 /// A hook that can wrap each connection before it is served. If it returns `None`, the connection is closed.
@@ -81,6 +83,7 @@ impl HttpServer {
             on_failure: None,
             header_case: HeaderCase::Lower,
             wrap: None,
+            accepts_http_connect: false,
         }
     }
 
@@ -103,6 +106,9 @@ impl HttpServer {
     async fn serve_boxed(self, service: BoxedService, stop: &CancellationToken) {
         let limits = Limits { on_failure: self.on_failure, ..Limits::default() };
         let mut incoming = transport::listen(self.listener, self.tls, limits);
+        if self.accepts_http_connect {
+            incoming = incoming.with_http_connect();
+        }
         let connection_slots = Arc::new(Semaphore::new(self.max_connections));
         let mut connections = JoinSet::new();
         loop {

@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::uri::Authority;
 use tiphys_core::forward_writes;
 use tiphys_core::security::blocklist::ConnectionGuard;
 use tiphys_core::security::pki;
@@ -33,6 +34,8 @@ pub struct Peer {
     pub connected_to: Option<SocketAddr>,
     /// The client's certificate, if it has presented one that the TLS handshake has verified.
     pub certificate: Option<Arc<pki::Certificate>>,
+    /// The host and port that the client believes it has reached, if it has used this port as its HTTP proxy.
+    pub connect_target: Option<Authority>,
 }
 
 impl Peer {
@@ -87,6 +90,11 @@ pub(super) type Socket = Either<TcpStream, Box<ByteStream>>;
 pub(super) type Stream = Either<TcpStream, Box<TlsStream<ReadAhead<Socket>>>>;
 
 impl Connection {
+    pub(super) fn with_connect_target(mut self, target: Option<Authority>) -> Self {
+        self.peer.connect_target = target;
+        self
+    }
+
     /// Wraps an accepted stream. `client` is the verified client certificate, with its registration in the blocklist.
     pub(super) fn new(
         stream: Stream,
@@ -100,7 +108,7 @@ impl Connection {
         };
         Self {
             stream,
-            peer: Peer { address, connected_to, certificate },
+            peer: Peer { address, connected_to, certificate, connect_target: None },
             revocation: guard.map(RevocationWatch::new),
             is_enrolment: false,
             is_http1: false,

@@ -17,10 +17,10 @@ use tokio_rustls::server::TlsStream;
 use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor};
 use tokio_util::either::Either;
 
-use super::bus;
 use super::connection::{Connection, Socket};
 use super::detect_http::sniff;
 use super::error::is_hang_up;
+use super::{bus, http_connect};
 
 /// The delay after a failure to accept a connection, for example without free file descriptors. An immediate retry would
 /// fail again.
@@ -166,6 +166,16 @@ pub struct Incoming {
     enrolments: Option<mpsc::Sender<Connection>>,
     /// Where HTTP/1.1 connections go. With `None`, the protocol is not detected, and `next` returns them like all others.
     websockets: Option<mpsc::Sender<Connection>>,
+    accepts_http_connect: bool,
+}
+
+/// What may surround the TLS handshake of a TCP connection.
+#[derive(Clone, Copy)]
+struct Framing {
+    /// A `CONNECT` request may come before the handshake.
+    accepts_http_connect: bool,
+    /// The version of HTTP is detected after it.
+    detects_protocol: bool,
 }
 
 /// Starts listening for connections, which [`Incoming::next`] returns once their handshake is done.
@@ -184,6 +194,7 @@ pub fn listen(listener: TcpListener, tls: Option<ServerTls>, limits: Limits) -> 
         paused_until: None,
         enrolments: None,
         websockets: None,
+        accepts_http_connect: false,
     }
 }
 
@@ -202,6 +213,11 @@ impl Incoming {
     /// Sends HTTP/1.1 connections to `websockets`. Without this call, the protocol of a connection is not detected.
     pub fn with_websockets(self, websockets: mpsc::Sender<Connection>) -> Self {
         Self { websockets: Some(websockets), ..self }
+    }
+
+    /// Lets clients name this port as their HTTP proxy, if it has TLS. They reach this port, whatever target they ask for.
+    pub fn with_http_connect(self) -> Self {
+        Self { accepts_http_connect: true, ..self }
     }
 
     /// Waits for the next connection that is ready to be served. Meanwhile it accepts new connections from the port and the
@@ -248,9 +264,12 @@ impl Incoming {
 
     /// Runs the handshake of a new TCP connection in a task.
     fn start_tcp_handshake(&mut self, stream: TcpStream, address: SocketAddr) {
-        let detects_protocol = self.websockets.is_some();
+        let framing = Framing {
+            accepts_http_connect: self.accepts_http_connect,
+            detects_protocol: self.websockets.is_some(),
+        };
         let timeout = self.limits.handshake_timeout;
-        let preparing = prepare_connection(self.tls.clone(), stream, address, timeout, detects_protocol);
+        let preparing = prepare_connection(self.tls.clone(), stream, address, timeout, framing);
         let failure = move |error| HandshakeFailure { address: Some(address), bus_name: None, error };
         self.handshakes.spawn(async move { preparing.await.map_err(failure) });
     }
@@ -297,13 +316,13 @@ fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Makes an accepted TCP connection ready to be served. Sets the socket's options, runs the TLS handshake if the port has
-/// TLS, and finds out the version of HTTP if `detects_protocol` is set. The last two steps may each take `timeout`.
+/// TLS, and finds out the version of HTTP if `framing` asks for that. The last two steps may each take `timeout`.
 async fn prepare_connection(
     tls: Option<ServerTls>,
-    stream: TcpStream,
+    mut stream: TcpStream,
     address: SocketAddr,
     timeout: Duration,
-    detects_protocol: bool,
+    framing: Framing,
 ) -> Result<Connection, HandshakeError> {
     if let Err(error) = set_socket_options(&stream) {
         // The peer has gone already, and the next read will fail.
@@ -312,18 +331,23 @@ async fn prepare_connection(
     let connection = match tls {
         None => Connection::new(Either::Left(stream), Some(address), None),
         Some(tls) => {
+            let mut connect_target = None;
             let readable = async {
                 // A client that had to wait may have given up and connected to another principal. A handshake would then
                 // only waste CPU time.
                 if stream.ready(Interest::READABLE).await?.is_read_closed() {
                     return Err(io::ErrorKind::UnexpectedEof.into());
                 }
+                if framing.accepts_http_connect {
+                    connect_target = http_connect::accept(&mut stream).await?;
+                }
                 Ok(Either::Left(stream))
             };
-            handshake(tls, readable, Some(address), timeout).await?
+            let connection = handshake(tls, readable, Some(address), timeout).await?;
+            connection.with_connect_target(connect_target)
         }
     };
-    if !detects_protocol || connection.is_enrolment {
+    if !framing.detects_protocol || connection.is_enrolment {
         return Ok(connection);
     }
     let sniffed = tokio::time::timeout(timeout, sniff(connection)).await;

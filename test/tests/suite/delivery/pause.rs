@@ -318,7 +318,7 @@ async fn preview_includes_changes_held_by_other_principals() {
     let _with_agent = fleet.start_next_principal().await;
     Fleet::until("the deletion that waits at the other principal", async || {
         let here = Some(([127, 0, 0, 1], 1).into());
-        let peer = Peer { address: here, connected_to: here, certificate: None };
+        let peer = Peer { address: here, connected_to: here, ..Peer::default() };
         let request = Request::get("/api/cluster/preview").extension(peer).body(Body::empty()).unwrap();
         let answer = fleet.principal().operator_api(TrustedClients::Pod).oneshot(request).await.unwrap();
         let body = answer.into_body().collect().await.unwrap().to_bytes();

@@ -149,7 +149,7 @@ async fn principals_with_different_options_report_them() {
     let _first = fleet.start_next_principal().await;
     Fleet::until("the problem", async || {
         let here = Some(([127, 0, 0, 1], 1).into());
-        let peer = Peer { address: here, connected_to: here, certificate: None };
+        let peer = Peer { address: here, connected_to: here, ..Peer::default() };
         let request =
             http::Request::get("/api/fleet").extension(peer).body(axum::body::Body::empty()).unwrap();
         let answer = fleet.principal().operator_api(TrustedClients::Pod).oneshot(request).await.unwrap();

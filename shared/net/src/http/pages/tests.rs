@@ -83,7 +83,7 @@ async fn changes_are_accepted_from_same_pod_only() {
     let put_to = async |to: &str, from: &str, body: String| {
         let to = SocketAddr::new(to.parse().unwrap(), 8000);
         let address = SocketAddr::new(from.parse().unwrap(), 1);
-        let peer = Peer { address: Some(address), connected_to: Some(to), certificate: None };
+        let peer = Peer { address: Some(address), connected_to: Some(to), ..Peer::default() };
         let request = Request::put("/x").extension(peer).body(Body::from(body)).unwrap();
         let response = pages.clone().oneshot(request).await.unwrap();
         (response.status(), response.into_body().collect().await.unwrap().to_bytes())
@@ -108,7 +108,7 @@ async fn changes_outside_pods_need_account_of_process() {
     assert!(ask(address, "PUT /x").await.starts_with("HTTP/1.1 200"));
     // No process has this socket, so its account is unknown.
     let peer =
-        Peer { address: Some(([127, 0, 0, 1], 1).into()), connected_to: Some(address), certificate: None };
+        Peer { address: Some(([127, 0, 0, 1], 1).into()), connected_to: Some(address), ..Peer::default() };
     let request = Request::put("/x").extension(peer).body(Body::empty()).unwrap();
     let answer = protect(pages, TrustedClients::OwnAccount).oneshot(request).await.unwrap();
     assert_eq!(answer.status(), StatusCode::FORBIDDEN);
