@@ -1,6 +1,7 @@
 //! Synchronisation of Argo CD resources with the control plane.
 
 mod autonomous;
+mod candidate;
 mod claims;
 mod contention;
 mod deletion;
@@ -31,9 +32,11 @@ use tiphys_rules::sync::quiet::Filter;
 use tiphys_rules::sync::resync::digest::Scope;
 use tiphys_sync::backend::Backend;
 use tiphys_sync::reconciler::{NamespaceCreation, Reconciler, Rules};
+use tiphys_sync::redis::{self, Redis};
 use tokio::time::Instant;
 
 use self::autonomous::replaced::ReplacedObjects;
+use self::candidate::Candidate;
 use self::claims::{ClusterDescriber, OwnNames};
 use self::deletion::absent::AbsentObjects;
 use self::deletion::other_namespaces::{OtherCopy, OtherNamespaces};
@@ -68,6 +71,18 @@ pub(crate) struct Synchronisation {
     other_namespaces: Arc<OtherNamespaces>,
 }
 
+/// The parts of the agent's configuration that the synchronisation needs.
+pub(crate) struct SyncConfig<'a> {
+    pub(crate) settings: &'a SyncSettings,
+    pub(crate) recorder: EventRecorder,
+    /// Whether the edge catalog's fleet-wide keys are synchronised too, and the exports of other clusters.
+    pub(crate) has_catalog: bool,
+    /// The size limit of those exports, in bytes.
+    pub(crate) import_limit: u64,
+    /// The Redis of this cluster's Argo CD, if the agent has one.
+    pub(crate) redis: Option<redis::Config>,
+}
+
 /// The names under which Argo CD knows this cluster, and the copies in other namespaces, as the agent has found them before a
 /// session. The session keeps them, to notice a new name and to remove this agent's leftover copies once it is accepted.
 pub(crate) struct Findings {
@@ -78,17 +93,14 @@ pub(crate) struct Findings {
 impl Synchronisation {
     /// Creates the stores, the reconciler and the components, and starts nothing.
     ///
-    /// `argocd_settings` becomes one of the components, because copies cannot be translated before it is ready. With `has_catalog`,
-    /// the edge catalog's fleet-wide keys are synchronised too, and the exports of other clusters up to `import_limit` bytes.
+    /// `argocd_settings` becomes one of the components, because copies cannot be translated before it is ready.
     pub(crate) fn new(
         context: &Context,
         metrics: Metrics,
-        settings: &SyncSettings,
+        config: SyncConfig<'_>,
         argocd_settings: Arc<SettingsWatch>,
-        recorder: EventRecorder,
-        has_catalog: bool,
-        import_limit: u64,
     ) -> Self {
+        let SyncConfig { settings, recorder, has_catalog, import_limit, redis } = config;
         let client = context.client();
         let principal = Arc::clone(context.principal());
         let namespaces = principal.namespaces();
@@ -122,7 +134,9 @@ impl Synchronisation {
         let replaced = Arc::new(ReplacedObjects::new(outbound.clone()));
         let describer = Arc::new(ClusterDescriber::new(outbound.clone(), client.clone()));
         let other_namespaces = Arc::new(OtherNamespaces::new(outbound.clone(), client));
+        let candidate = Arc::new(Candidate::new(outbound.clone(), redis.map(Redis::new)));
         let topic = SyncTopic {
+            candidate: candidate.clone(),
             outbound: outbound.clone(),
             copies: copies.clone(),
             resync: resync.clone(),
@@ -147,6 +161,7 @@ impl Synchronisation {
             late.clone(),
             replaced,
             other_namespaces.clone(),
+            candidate,
             Arc::new(PlainTopic(Arc::new(topic))),
         ];
         Self { components, reconciler, outbound, describer, copies, late, other_namespaces }
@@ -230,6 +245,7 @@ fn reconciler_rules(settings: &SyncSettings, recorder: &ResourceEventRecorder) -
 /// The topic for events about Argo CD's resources. The module `inbound` handles those from the principal, and `outbound` builds
 /// those for it.
 struct SyncTopic {
+    candidate: Arc<Candidate>,
     outbound: Arc<Outbound>,
     copies: Arc<Copies>,
     resync: Arc<Resync>,

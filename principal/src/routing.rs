@@ -17,5 +17,5 @@ pub(crate) mod used_urls;
 pub use self::cluster_references::{ClusterNames, translate};
 pub use self::clusters::{Clusters, Destination};
 pub use self::global_projects::{LAST_VALID, restrict};
-pub use self::mapping::{Mapping, Rule, project_of_repository};
+pub use self::mapping::{Mapping, Rule, is_compared_at_control_plane, project_of_repository};
 pub use self::resource_filters::translate_texts as translate_resource_filters;

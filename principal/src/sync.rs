@@ -2,6 +2,7 @@
 
 pub(crate) mod assembly;
 mod autonomous;
+pub(crate) mod candidates;
 pub(crate) mod deletion;
 mod inbound;
 pub(crate) mod mismatch;

@@ -29,8 +29,8 @@ use crate::ha::handover::Handover;
 use crate::proxies::redis::RedisProxy;
 use crate::proxies::repo_server::{Port, RepoServer, SetWarning};
 use crate::proxies::resource::ResourceProxy;
-use crate::sync::Synchronisation;
 use crate::sync::restrictions::Restrictions;
+use crate::sync::{SyncConfig, Synchronisation};
 
 /// All components of an agent, with direct handles of the features that a session calls.
 pub(super) struct Assembly {
@@ -61,15 +61,14 @@ pub(super) fn assemble<L: Link>(config: &Config, context: &Context, base: Base<L
     // The synchronisation comes first, because the other features work on its stores.
     let settings_watch = Arc::new(SettingsWatch::new(context));
     let argocd_settings = settings_watch.subscribe();
-    let sync = Synchronisation::new(
-        context,
-        metrics.sync,
-        &config.sync,
-        settings_watch,
-        config.recorder.clone(),
-        config.catalog,
-        config.import_limit,
-    );
+    let sync_config = SyncConfig {
+        settings: &config.sync,
+        recorder: config.recorder.clone(),
+        has_catalog: config.catalog,
+        import_limit: config.import_limit,
+        redis: config.redis.clone(),
+    };
+    let sync = Synchronisation::new(context, metrics.sync, sync_config, settings_watch);
     let sync = Arc::new(sync);
     let reconciler = sync.reconciler();
     let applications = reconciler.stores.applications();

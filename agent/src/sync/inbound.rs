@@ -149,6 +149,9 @@ impl SyncTopic {
             Err(outcome) if incoming.is_deleting() => return self.confirm_absence(incoming, outcome).await,
             Err(outcome) => return outcome,
         };
+        if kind == Kind::Application && self.candidate.holds_back(&key) {
+            return Outcome::Retry("this cluster has not been handed over yet".to_owned());
+        }
         let agent = self.outbound.principal.agent_name();
         let local = Arc::new(self.desired_copy(&key, incoming, principal_uid, agent.as_deref()));
 
@@ -207,7 +210,11 @@ impl SyncTopic {
         let settings = self.outbound.settings();
         let mut local =
             to_local(key.kind, incoming, &key.namespace, (principal_uid, agent), remapped, &settings);
-        copy_history(incoming, &mut local);
+        if self.outbound.principal.has(Feature::Candidate) {
+            local.status.clone_from(&incoming.status);
+        } else {
+            copy_history(incoming, &mut local);
+        }
         self.outbound.reconciler.rules.preserved.record_copied(&mut local);
         if key.kind == Kind::AppProject && closed_project::is_closed(&local) {
             self.keep_permissions(key, &mut local);

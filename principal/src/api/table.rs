@@ -14,6 +14,7 @@ use crate::sync;
 /// Returns all rows of the operator API, in the order in which they are documented.
 pub(super) fn rows() -> Vec<Row> {
     let mut rows = fleet_rows();
+    rows.extend(sync::candidates::routes::rows());
     rows.extend(timeline::rows());
     rows.extend(replicas::routes::rows());
     rows.extend(topology::routes::rows());

@@ -18,6 +18,7 @@ use crate::fleet::sessions::blocklist;
 use crate::ha::standby::metrics::SiteMetrics;
 use crate::metrics::{ExportedLabels, Metrics, register_argocd, register_argocd_problems, register_roster};
 use crate::proxies::repo_server::metrics::register_unrendered_parents;
+use crate::routing::clusters::Clusters;
 
 /// The metrics of the control plane's components. Those of a feature that is turned off are registered too, so that every
 /// principal serves the same ones.
@@ -51,7 +52,7 @@ pub fn describe() -> Result<Vec<Description>, Error> {
     FeatureMetrics::new(&catalogue, &common)?;
     OnboardingMetrics::new(&catalogue)?;
     register_roster(&catalogue, Vec::new)?;
-    register_argocd_problems(&catalogue, Arc::default())?;
+    register_argocd_problems(&catalogue, Arc::default(), Clusters::default())?;
     register_argocd(&catalogue, &ExportedLabels::default(), None)?;
     register_unrendered_parents(&catalogue, None)?;
     register_runs(&catalogue, Vec::new)?;

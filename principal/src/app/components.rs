@@ -125,11 +125,13 @@ pub(super) fn assemble(
     let cluster_view = cluster_reports.view();
     let rollouts = Arc::new(rollouts.with_renderer(renderer, cluster_view.clone()));
     let redis = config.cluster_view.as_ref().map(|view| view.redis.clone());
+    let candidates = sync.candidates(redis.clone());
     let topology =
         Arc::new(Topology::new(registry.clone(), redis, feed, config.has_topology(), tasks.clone()));
 
     let mut list = sync.components;
     list.push(registry.clone());
+    list.push(candidates);
     list.push(pauses.clone());
     list.push(rollouts.clone());
     list.push(Arc::new(cluster_secrets));

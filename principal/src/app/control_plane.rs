@@ -165,7 +165,11 @@ impl ControlPlane {
         } = assemble(&config, principal_uid, &agents, &metrics, feature_metrics, &tasks);
         let listed = Arc::clone(&pauses);
         metrics::register_roster(&config.registry, move || listed.roster())?;
-        metrics::register_argocd_problems(&config.registry, Arc::clone(&agents))?;
+        metrics::register_argocd_problems(
+            &config.registry,
+            Arc::clone(&agents),
+            registry.clusters().clone(),
+        )?;
         register_rollouts(&config.registry, move || rollouts.reports())?;
         if config.has_topology() {
             register_topology(&config.registry, move || topology.edges(true))?;

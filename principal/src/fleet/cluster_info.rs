@@ -176,6 +176,12 @@ impl Component for ClusterReports {
         }
     }
 
+    fn on_cluster(&self, agent: &AgentName) {
+        if let Some(view) = self.view().filter(|_| self.agents.get(agent).is_some()) {
+            view.mark(agent);
+        }
+    }
+
     fn on_disconnect(&self, agent: &AgentName) {
         if let Some(view) = self.view() {
             view.mark(agent);
@@ -220,7 +226,7 @@ impl ClusterViewWriter {
 
     async fn load_api_versions(&self) -> Result<(), redis::Error> {
         for agent in self.clusters.agents() {
-            if let Some(server) = self.clusters.names(&agent).server
+            if let Some(server) = self.clusters.server(&agent)
                 && let Some(stored) = self.read(&ClusterInfo::key(&server, self.compression)).await?
             {
                 self.view.set_api_versions(&agent, &stored.api_versions);
@@ -266,7 +272,7 @@ impl ClusterViewWriter {
     /// Kubernetes. Does nothing for an agent that has no cluster Secret, or is connected to another principal. No entry is
     /// created for an agent that has not connected since this process started.
     async fn write(&self, agent: &AgentName) -> Result<(), redis::Error> {
-        let Some(server) = self.clusters.names(agent).server else {
+        let Some(server) = self.clusters.server(agent) else {
             tracing::debug!(%agent, "there is no cluster secret for the agent, so argocd does not show it");
             return Ok(());
         };
@@ -278,8 +284,10 @@ impl ClusterViewWriter {
         if !is_here && let Some(stored) = &stored {
             self.view.set_api_versions(agent, &stored.api_versions);
         }
-        if known.as_ref().is_some_and(|agent| agent.remote_session().is_some()) {
-            // The principal that has the agent writes the entry.
+        // The principal that has the agent writes the entry or, for a candidate, Argo CD's own controller.
+        if known.as_ref().is_some_and(|agent| agent.remote_session().is_some())
+            || self.clusters.is_candidate(agent)
+        {
             return Ok(());
         }
 

@@ -10,6 +10,7 @@ use tiphys_model::versions::Versions;
 use super::AGENT;
 use crate::fleet::sessions::Agents;
 use crate::fleet::sessions::roster::ListedAgent;
+use crate::routing::clusters::Clusters;
 
 /// Registers the gauges about each agent's state, versions, connection, certificate and outbox. At each scrape, they are
 /// filled from the result of `roster`, without the agents that are connected to another principal.
@@ -100,14 +101,24 @@ pub(crate) fn register_roster(
     })
 }
 
-/// Registers the gauge that counts the problems of each cluster's Argo CD, for the agents that are connected here.
-pub(crate) fn register_argocd_problems(registry: &impl Register, agents: Arc<Agents>) -> Result<(), Error> {
+/// Registers the gauge that counts the problems of each cluster's Argo CD, for the agents that are connected here, and the
+/// unfinished handovers of all.
+pub(crate) fn register_argocd_problems(
+    registry: &impl Register,
+    agents: Arc<Agents>,
+    clusters: Clusters,
+) -> Result<(), Error> {
     let problems = Opts::new(
         "tiphys_principal_agent_argocd_problems",
         "Number of problems of a connected cluster's Argo CD, such as differences from the control plane's; absent if there are none",
     );
     ScrapedGauges::register(registry, [GaugeVec::new(problems, &[AGENT, "reason"])?], move |gauges| {
         let [problems] = gauges else { return };
+        for agent in clusters.agents() {
+            if let Some(problem) = clusters.unfinished_handover(&agent) {
+                problems.with_label_values(&[agent.as_str(), problem.metric_label()]).inc();
+            }
+        }
         for agent in agents.all() {
             for problem in agent.argocd_problems() {
                 problems.with_label_values(&[agent.name.as_str(), problem.metric_label()]).inc();

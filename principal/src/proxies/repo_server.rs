@@ -293,7 +293,7 @@ impl RepoServer {
         let Some(original) = found else {
             return Err(Error::Unknown(agent.clone()));
         };
-        if is_mirror(&original) || mapping.owner_of_original(&original).as_ref() != Some(agent) {
+        if is_mirror(&original) || mapping.owner_after_handovers(&original).as_ref() != Some(agent) {
             return Err(Error::Unknown(agent.clone()));
         }
         Ok(original)

@@ -14,6 +14,7 @@ pub(crate) mod argocd_agent;
 mod caller;
 mod discovery;
 mod forward;
+mod kept_url;
 pub(crate) mod options;
 pub(crate) mod other_principal;
 mod tunnel;
@@ -89,6 +90,7 @@ impl Server for ProxyConfig {
         let server = HttpServer {
             max_connections: MAX_CONNECTIONS,
             on_failure: Some(Arc::new(count_failure)),
+            accepts_http_connect: true,
             ..HttpServer::new(listener, Some(self.tls))
         };
         let service = tower::service_fn(move |request: Request<Incoming>| {

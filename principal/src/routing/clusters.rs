@@ -3,6 +3,7 @@
 //!
 //! One Secret counts for each agent, which [`choice`] decides. Others that name the agent are *ignored*: they give it nothing.
 
+mod candidates;
 mod choice;
 mod secret;
 #[cfg(test)]
@@ -45,6 +46,8 @@ struct ClusterTable {
     chosen: BTreeMap<AgentName, Arc<ClusterSecret>>,
     /// The Secret that the registry has for each agent.
     remembered: BTreeMap<AgentName, SecretIdentity>,
+    /// The agents that have been candidates, by the name of their remembered Secret.
+    once_direct: BTreeMap<String, AgentName>,
     /// The agents whose clusters have changed since the last call of [`Clusters::apply`].
     unreported: BTreeSet<AgentName>,
     /// The Secrets by each name, server URL and AppProject that they contain.
@@ -105,7 +108,8 @@ impl ClusterTable {
 
     /// Decides again which Secret counts for an agent. Returns true if its cluster has changed in more than its labels.
     fn choose(&mut self, agent: &AgentName) -> bool {
-        let chosen = choice::choose(agent, self.naming(agent), self.remembered.get(agent)).cloned();
+        let chosen = choice::choose(agent, self.naming(agent), self.remembered.get(agent));
+        let chosen = chosen.or_else(|| self.reverted_secret(agent)).cloned();
         let former = match &chosen {
             Some(chosen) => self.chosen.insert(agent.clone(), Arc::clone(chosen)),
             None => self.chosen.remove(agent),
@@ -197,6 +201,11 @@ impl Clusters {
     /// Finds the cluster of an Application's destination as Argo CD does (`GetDestinationCluster`). In addition, an agent's
     /// cluster has the agent's name, unless a cluster Secret gives this name to another one.
     pub fn resolve(&self, destination: &Value) -> Destination {
+        self.unless_candidate(self.resolve_after_handovers(destination))
+    }
+
+    /// Like [`Self::resolve`], as if all candidates had taken over their clusters.
+    pub fn resolve_after_handovers(&self, destination: &Value) -> Destination {
         let (name, server) = name_and_server(destination);
         let known = self.0.read();
         if known.is_unread {
@@ -226,7 +235,13 @@ impl Clusters {
             [] => AgentName::new(name).map_or_else(|_| Destination::no_such_name(name), Destination::Agent),
             // Argo CD has two Secrets for one cluster while one is being renamed.
             [first, others @ ..] if others.iter().all(|other| other.key.agent == first.key.agent) => {
-                first.key.agent.clone().map_or(Destination::Other, Destination::Agent)
+                let is_chosen =
+                    |agent: &&AgentName| known.chosen.get(*agent).is_some_and(|it| it.key == first.key);
+                known
+                    .agent_of(first)
+                    .filter(is_chosen)
+                    .cloned()
+                    .map_or(Destination::Other, Destination::Agent)
             }
             _ => {
                 let field = if name.is_empty() { "server" } else { "name" };
@@ -316,6 +331,12 @@ impl Clusters {
             Some(secret) => known.remembered.insert(agent.clone(), secret.clone()),
             None => known.remembered.remove(agent),
         };
+        if let Some(former) = former.as_ref().filter(|former| former.was_direct) {
+            known.once_direct.remove(&former.name);
+        }
+        if let Some(secret) = secret.filter(|secret| secret.was_direct) {
+            known.once_direct.insert(secret.name.clone(), agent.clone());
+        }
         if former.as_ref() != secret && known.choose(agent) {
             known.revision += 1;
             known.chosen_anew.notify_one();
@@ -377,7 +398,12 @@ impl Clusters {
     }
 
     pub(crate) fn secret_identity(&self, agent: &AgentName) -> Option<SecretIdentity> {
-        self.secret(agent).map(|secret| secret.identity())
+        let secret = self.secret(agent)?;
+        let identity = secret.identity();
+        let known = self.0.read();
+        let remembered = known.remembered.get(agent).filter(|known| known.cluster == identity.cluster);
+        let was_direct = secret.is_of_candidate() || remembered.is_some_and(|known| known.was_direct);
+        Some(SecretIdentity { was_direct, ..identity })
     }
 
     /// Returns the restrictions in the agent's cluster Secret, or `None` if it has no Secret.
@@ -385,12 +411,17 @@ impl Clusters {
         self.secret(agent).map(|secret| secret.restrictions.clone())
     }
 
+    /// Returns the URL of the agent's cluster, as Argo CD uses it.
+    pub(crate) fn server(&self, agent: &AgentName) -> Option<String> {
+        self.secret(agent)?.server().map(str::to_owned)
+    }
+
     pub(crate) fn secret_created(&self, agent: &AgentName) -> Option<Timestamp> {
         self.secret(agent)?.created
     }
 
     /// Returns the agents that have a cluster Secret.
-    pub(crate) fn agents(&self) -> Vec<AgentName> {
+    pub fn agents(&self) -> Vec<AgentName> {
         self.0.read().chosen.keys().cloned().collect()
     }
 
@@ -457,7 +488,7 @@ impl Clusters {
                     old.iter().chain(new).flat_map(|secret| known.affected_by(secret)).collect();
                 known.unreported.extend(affected);
             }
-            named.extend(old.iter().chain(new).filter_map(|secret| secret.key.agent.clone()));
+            named.extend(old.iter().chain(new).filter_map(|secret| known.agent_of(secret).cloned()));
             if let Some(old) = old {
                 known.remove(&old.key);
             }

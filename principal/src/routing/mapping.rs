@@ -167,7 +167,7 @@ impl Mapping {
         let cluster = self.clusters.names(agent);
         cluster.as_destination_fields().any(|(field, text)| {
             used.uses(text.trim_end_matches('/'), repository)
-                && self.clusters.resolve(&serde_json::json!({ field: text }))
+                && self.clusters.resolve_after_handovers(&serde_json::json!({ field: text }))
                     == Destination::Agent(agent.clone())
         })
     }
@@ -243,6 +243,11 @@ impl Mapping {
     /// else's cluster, the Application contradicts itself and leads nowhere, until it is deleted. `in-cluster`, and names and
     /// URLs that Argo CD does not know, contradict nothing.
     pub fn destination(&self, application: &Object) -> Destination {
+        self.clusters.unless_candidate(self.destination_after_handovers(application))
+    }
+
+    /// Like [`Self::destination`], as if all candidates had taken over their clusters.
+    pub(crate) fn destination_after_handovers(&self, application: &Object) -> Destination {
         if self.by_destination {
             self.route_by_destination(application)
         } else {
@@ -252,7 +257,8 @@ impl Mapping {
 
     /// Returns the cluster that an Application's destination names, unless its copy could collide with another one there.
     fn route_by_destination(&self, application: &Object) -> Destination {
-        let found = self.clusters.resolve(Application::of(application).spec().destination().json());
+        let found =
+            self.clusters.resolve_after_handovers(Application::of(application).spec().destination().json());
         // On a cluster, the agent's namespace gets the Applications of the principal's namespace. If it also got those of
         // the namespace with its own name, two Applications with one name would share a copy.
         let ours = &self.namespace;
@@ -283,7 +289,7 @@ impl Mapping {
             return Destination::Agent(own);
         }
 
-        let is_other_cluster = match self.clusters.resolve(named.json()) {
+        let is_other_cluster = match self.clusters.resolve_after_handovers(named.json()) {
             Destination::Agent(agent) => agent != own && self.clusters.has(&agent),
             // A cluster Secret that has the agent's name but names no agent is probably that of this agent.
             Destination::Other => named.name() != own.as_str(),
@@ -341,6 +347,17 @@ impl Mapping {
             return None;
         }
         self.agent_of_application(application)
+    }
+
+    /// Like [`Self::owner_of_original`], but also returns a candidate. That needs credentials and manifests for its previews.
+    pub(crate) fn owner_after_handovers(&self, application: &Object) -> Option<AgentName> {
+        if is_copy_of_agents(application) || !self.is_synchronised(Kind::Application, application) {
+            return None;
+        }
+        match self.destination_after_handovers(application) {
+            Destination::Agent(agent) => Some(agent),
+            Destination::Other | Destination::Nowhere(_) | Destination::Unread => None,
+        }
     }
 
     /// Returns true if a managed agent's status may be written to an original. Each attempt to write has to ask, because a user
@@ -406,7 +423,7 @@ impl Mapping {
 /// Returns true if the control plane's own application controller has made the last comparison of an Application. A cluster's
 /// controller compares only copies, whose destination is `in-cluster`. So the result is false for that destination, whoever has
 /// compared it.
-pub(crate) fn is_compared_at_control_plane(application: &Object) -> bool {
+pub fn is_compared_at_control_plane(application: &Object) -> bool {
     let status = Application::of(application).status();
     let compared = status.sync().compared_to().map(ComparedTo::destination);
     compared.is_some_and(|destination| !ClusterNames::in_cluster().is_meant_by(destination.json()))

@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use tiphys_kube::informer::Informer;
 use tiphys_model::AgentName;
+use tiphys_sync::redis::{self, Redis};
 
 use super::Synchronizer;
 use super::autonomous::mirrors::Mirrors;
+use super::candidates::Candidates;
 use super::deletion::controller::DeletionController;
 use super::deletion::ledger::DeletionLedger;
 use super::deletion::project_finalizer::ProjectFinalizer;
@@ -119,6 +121,11 @@ impl Synchronization {
         let mismatch_check =
             MismatchCheck { inventory: inventory.clone(), ledger, registry: registry.clone(), principal_uid };
         Self { components, sync_counts, mismatch_check, outbound }
+    }
+
+    /// Creates the component for the agents of directly managed clusters. `redis` is that of the control plane's Argo CD.
+    pub(crate) fn candidates(&self, redis: Option<redis::Config>) -> Arc<dyn Component> {
+        Arc::new(Candidates { outbound: Arc::clone(&self.outbound), redis: redis.map(Redis::new) })
     }
 
     /// Returns a function that sends an agent its AppProjects again.

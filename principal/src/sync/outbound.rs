@@ -243,7 +243,8 @@ impl Outbound {
         if urls.is_empty() {
             return;
         }
-        let Some(agent) = self.managed_owner(change.object()) else { return };
+        let owner = self.inventory.mapping().owner_after_handovers(change.object());
+        let Some(agent) = owner.and_then(|name| self.inventory.managed(&name)) else { return };
         for repository in self.inventory.store(Kind::Repository).all() {
             if used_urls::is_for_any(&repository, urls.iter())
                 && self.inventory.belongs_to(Kind::Repository, &repository, &agent.name)

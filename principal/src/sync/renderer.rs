@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::json;
 use tiphys_core::process::clock;
 use tiphys_model::argocd::overlay::{Failure, FailureKind, is_superseded_message, split};
-use tiphys_model::argocd::{annotation, field};
+use tiphys_model::argocd::{Application, annotation, field};
 use tiphys_model::event::{Payload, newest_change};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Event, EventId, EventKind, Kind, Mode, Object, ResourceKey};
@@ -40,6 +40,10 @@ impl Renderer for SyncTopic {
         {
             return None;
         }
+        if kind == Kind::Application && self.sync.inventory.mapping().clusters.is_candidate(&self.agent.name)
+        {
+            return None;
+        }
         if self.drop_if_too_late(key, item, object) {
             return None;
         }
@@ -56,12 +60,8 @@ impl Renderer for SyncTopic {
         let hold = self.hold(key, item, object)?;
         let event_kind = event_kind(item, kind.mode_at(self.agent.mode), object);
         let mut payload = self.payload(kind, item, object, &hold);
-        // Argo CD offers rollbacks to the entries of the history, so they move with an Application to another cluster.
-        if event_kind == EventKind::Create
-            && self.agent.is_tiphys()
-            && let Some(history) = history_json(object)
-        {
-            payload.set_field("status", Some(json!({ field::HISTORY: history })));
+        if event_kind == EventKind::Create && self.agent.is_tiphys() {
+            self.add_first_status(&mut payload, object);
         }
 
         let mut extensions = self.newest_change(kind);
@@ -138,6 +138,25 @@ impl Renderer for SyncTopic {
 }
 
 impl SyncTopic {
+    /// Adds the status with which the copy of an Application begins.
+    ///
+    /// Argo CD offers rollbacks to the entries of the history, so they move with an Application to another cluster. After a
+    /// handover, the cluster is the same, and the whole status stays true. Without the last sync in it, the cluster's Argo CD
+    /// would repeat a sync that has failed, and revert drift although `selfHeal` is off.
+    fn add_first_status(&self, payload: &mut Object, original: &Object) {
+        let clusters = &self.sync.inventory.mapping().clusters;
+        let was_direct = clusters.secret_identity(&self.agent.name).is_some_and(|secret| secret.was_direct);
+        if was_direct && self.agent.has(Feature::Candidate) && is_compared_with_own_destination(original) {
+            payload.status = split(original).0.0;
+            // Without a refresh, the cluster would take the commit that its repo-server has cached, which can be an older one.
+            if payload.annotation(annotation::REFRESH).is_none() {
+                payload.annotate(annotation::REFRESH, "normal");
+            }
+        } else if let Some(history) = history_json(original) {
+            payload.set_field("status", Some(json!({ field::HISTORY: history })));
+        }
+    }
+
     /// Gives up an item that would start or terminate an operation which users do not mean any more, or which a rollout refuses,
     /// and returns true then. `queued` is the Application as it was when the item entered the outbox, which may be days ago.
     fn drop_if_too_late(&self, key: &ResourceKey, item: &Item<Outgoing>, queued: &Object) -> bool {
@@ -354,6 +373,14 @@ fn distinct_id(
             EventId(format!("{id}_{}", item.label()))
         }
     }
+}
+
+/// Returns true if the status is that of the control plane's own controller, for the present destination, and no sync runs.
+fn is_compared_with_own_destination(original: &Object) -> bool {
+    let application = Application::of(original);
+    let status = application.status();
+    let compared = status.sync().compared_to().map(|compared| compared.destination().json());
+    compared == Some(application.spec().destination().json()) && !operations::is_running(original)
 }
 
 /// Returns an Application's history as it is stored, to pass it on as a whole.

@@ -151,7 +151,7 @@ impl Entry {
         let refused = refused.filter(|refusal| refusal.reason == RefusalReason::SecretGone);
         *self = Self {
             registered: true,
-            secret,
+            secret: secret.map(|secret| SecretIdentity { was_direct: false, ..secret }),
             replaced,
             replaced_earlier,
             succession,
@@ -190,6 +190,10 @@ pub struct SecretIdentity {
     pub project: Option<String>,
     /// A hash of the cluster's name and URL. The URL itself may contain credentials.
     pub cluster: String,
+    /// True if the agent was a candidate for this cluster. It is one again if the Secret loses all that names the agent, because
+    /// the control plane's application controller then deploys.
+    #[serde(default, rename = "wasDirect", skip_serializing_if = "std::ops::Not::not")]
+    pub was_direct: bool,
 }
 
 impl SecretIdentity {
@@ -197,7 +201,7 @@ impl SecretIdentity {
     pub fn new(name: &str, project: Option<&str>, cluster: &str, server: &str) -> Self {
         let digest = Sha256::digest(json!([cluster, server]).to_string());
         let hash = digest.iter().take(HASH_BYTES).map(|byte| format!("{byte:02x}")).collect();
-        Self { name: name.to_owned(), project: project.map(str::to_owned), cluster: hash }
+        Self { name: name.to_owned(), project: project.map(str::to_owned), cluster: hash, was_direct: false }
     }
 
     /// Returns true if `other` is this Secret after an edit, or a copy of it under another name.

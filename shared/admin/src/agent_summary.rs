@@ -46,6 +46,9 @@ pub struct AgentSummary {
     pub is_elsewhere: bool,
     /// The address of the principal that the agent is connected to, if there are several principals.
     pub principal: Option<String>,
+    /// True while the control plane's own application controller is responsible for the agent's cluster. It is absent otherwise.
+    #[serde(default, rename = "isCandidate", skip_serializing_if = "std::ops::Not::not")]
+    pub is_candidate: bool,
     /// The labels of the agent's cluster Secret.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
@@ -81,7 +84,7 @@ pub struct Session {
     #[serde(default, rename = "argocdInChart", skip_serializing_if = "std::ops::Not::not")]
     pub argocd_in_chart: bool,
     /// The problems in the setup of the cluster's Argo CD, and its differences from the control plane's. It is absent if there are
-    /// none, and while the agent is disconnected.
+    /// none. While the agent is disconnected, it can only have an unfinished handover.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub argocd_problems: Vec<ArgoCdProblem>,
 }

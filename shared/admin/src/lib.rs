@@ -4,6 +4,7 @@ pub mod agent_registry;
 pub mod agent_state;
 pub mod agent_summary;
 pub mod applications;
+pub mod candidate;
 pub mod catalog;
 pub mod confirmation_history;
 pub mod declared_token;

@@ -1,4 +1,7 @@
 //! Argo CD's cluster Secret for an agent, which leads to the resource proxy. The format is argocd-agent's. No I/O.
+//!
+//! Usually `server` is the resource proxy's URL. A cluster that was managed directly *keeps its URL* instead, and the resource
+//! proxy is the HTTP proxy in its `config`.
 
 use std::collections::BTreeMap;
 
@@ -6,19 +9,22 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
+use kube::ResourceExt as _;
 use kube::api::ListParams;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tiphys_core::security::pki::Certificate;
 use tiphys_core::security::tls::TlsCredentials;
 use tiphys_core::security::token;
-use tiphys_model::argocd::{annotation, label};
+use tiphys_model::argocd::{IN_CLUSTER_SERVER, annotation, is_true, label};
 use tiphys_model::{AgentName, profile};
 
 /// The value of the annotation `managed-by` on the cluster Secrets of agents. argocd-agent writes the same.
 const WRITER: &str = "argocd-agent";
 /// The field of Argo CD's `ClusterConfig` that has the bearer token.
 const TOKEN: &str = "bearerToken";
+/// The field of Argo CD's `ClusterConfig` that has the URL of an HTTP proxy.
+const PROXY_URL: &str = "proxyUrl";
 
 /// Returns the usual name of an agent's cluster Secret.
 pub fn name(agent: &AgentName) -> String {
@@ -37,16 +43,45 @@ pub fn agent_in_url(server: &str) -> Option<&str> {
     query.split('&').find_map(|pair| pair.strip_prefix("agentName=")).filter(|name| !name.is_empty())
 }
 
-/// Returns the agent that a cluster Secret is for. The name is taken from its label, or else from its server URL, because
-/// `argocd cluster set --label` removes all other labels.
+/// Returns the agent that a cluster Secret is for. The name is taken from its label, or else from the resource proxy's URL,
+/// because `argocd cluster set --label` removes all other labels. A Secret with a [`candidate`] has no agent yet.
 pub fn agent(secret: &Secret) -> Option<AgentName> {
-    let label = secret.metadata.labels.as_ref().and_then(|labels| labels.get(label::AGENT_NAME));
-    AgentName::new(label.map(String::as_str).or_else(|| agent_in_server(secret))?).ok()
+    if candidate(secret).is_some() {
+        return None;
+    }
+    let label = secret.labels().get(label::AGENT_NAME).map(String::as_str);
+    match label.or_else(|| agent_in_server(secret)) {
+        Some(name) => AgentName::new(name).ok(),
+        None => AgentName::new(Cluster::read(secret).ok()?.agent_in_url()?).ok(),
+    }
+}
+
+/// Returns the agent that is to take over a cluster which Argo CD manages directly.
+pub fn candidate(secret: &Secret) -> Option<AgentName> {
+    AgentName::new(secret.labels().get(label::CANDIDATE_AGENT)?.as_str()).ok()
+}
+
+/// Returns true if the control plane's application controller is told to leave the cluster alone.
+pub fn is_skipped(secret: &Secret) -> bool {
+    secret.annotations().get(annotation::SKIP_RECONCILE).is_some_and(|value| is_true(value))
+}
+
+/// Returns an entry of a Secret, or `None` if it is missing, empty or no text.
+pub fn entry<'a>(secret: &'a Secret, key: &str) -> Option<&'a str> {
+    let ByteString(bytes) = secret.data.as_ref()?.get(key)?;
+    std::str::from_utf8(bytes).ok().filter(|text| !text.is_empty())
 }
 
 fn agent_in_server(secret: &Secret) -> Option<&str> {
-    let ByteString(server) = secret.data.as_ref()?.get("server")?;
-    agent_in_url(std::str::from_utf8(server).ok()?)
+    agent_in_url(entry(secret, "server")?)
+}
+
+/// Returns true if Argo CD can be led to the resource proxy under this URL of a cluster. It ignores a `config` for its own
+/// cluster, and uses no TLS for `http`.
+pub fn can_keep_url(server: &str) -> bool {
+    server.starts_with("https://")
+        && agent_in_url(server).is_none()
+        && server.trim_end_matches('/') != IN_CLUSTER_SERVER
 }
 
 /// The facts about a registered agent that operators are shown. They come from its cluster Secret, without the credentials.
@@ -193,8 +228,46 @@ impl Cluster {
         Certificate::from_pem(&self.tls_part("certData")?).ok()
     }
 
+    /// Returns the URL of the resource proxy, if it is the HTTP proxy of a cluster that has kept its URL.
+    fn proxy_url(&self) -> Option<&str> {
+        self.config.get(PROXY_URL)?.as_str().filter(|url| agent_in_url(url).is_some())
+    }
+
+    pub fn has_kept_url(&self) -> bool {
+        self.proxy_url().is_some()
+    }
+
+    /// Returns the URL of the resource proxy with the agent's name, as [`server`] builds it.
+    pub fn resource_proxy_url(&self) -> String {
+        match self.proxy_url() {
+            Some(url) => url.replacen("http://", "https://", 1),
+            None => self.server.clone(),
+        }
+    }
+
+    /// Leads Argo CD to the resource proxy at this URL. A cluster that has kept its own URL goes on doing so.
+    pub fn set_resource_proxy_url(&mut self, url: String) {
+        if self.has_kept_url() {
+            self.set_proxy_url(&url);
+        } else {
+            self.server = url;
+        }
+    }
+
+    /// Gives the cluster its own URL, `server`, and makes the resource proxy its HTTP proxy.
+    pub fn keep_url(&mut self, server: &str) {
+        self.set_proxy_url(&self.resource_proxy_url());
+        server.clone_into(&mut self.server);
+    }
+
+    /// Argo CD sends its `CONNECT` in plaintext, and then expects the resource proxy's certificate instead of the cluster's.
+    fn set_proxy_url(&mut self, url: &str) {
+        self.set(PROXY_URL, url.replacen("https://", "http://", 1));
+        self.tls()["serverName"] = json!(self.host());
+    }
+
     pub fn agent_in_url(&self) -> Option<&str> {
-        agent_in_url(&self.server)
+        agent_in_url(self.proxy_url().unwrap_or(&self.server))
     }
 
     /// Returns true if Argo CD reaches the cluster directly, and not through `agent`: neither the URL, nor the token, nor
@@ -205,8 +278,9 @@ impl Cluster {
             && self.certificate().is_none_or(|certificate| certificate.common_name.as_deref() != Some(agent))
     }
 
+    /// Returns the host for which Argo CD expects a certificate.
     pub fn host(&self) -> Option<String> {
-        let uri: http::Uri = self.server.parse().ok()?;
+        let uri: http::Uri = self.resource_proxy_url().parse().ok()?;
         uri.host().map(|host| host.trim_matches(['[', ']']).to_owned())
     }
 
@@ -245,7 +319,8 @@ pub fn is_direct(secret: &Secret, agent: &AgentName) -> bool {
 }
 
 /// Returns the agent of a cluster Secret that users have declared without credentials, for the principal to add them. Such a
-/// Secret has no `config`, and a URL that names the agent. It needs no URL if it is named `cluster-AGENT`.
+/// Secret has no `config`, and a URL that names the agent. It needs no URL if it is named `cluster-AGENT`, and it may have
+/// the cluster's own if the control plane's application controller skips it.
 ///
 /// Argo CD's API always writes a `config`, so its users cannot get the credentials for an agent's cluster in this way.
 pub fn awaits_credentials(secret: &Secret) -> Option<AgentName> {
@@ -253,11 +328,21 @@ pub fn awaits_credentials(secret: &Secret) -> Option<AgentName> {
     let has = |key: &str| secret.data.as_ref().is_some_and(|data| data.contains_key(key));
     let kind = secret.metadata.labels.as_ref()?.get(label::SECRET_TYPE)?;
     let leads_to_agent = if has("server") {
-        agent_in_server(secret) == Some(agent.as_str())
+        let keeps_url = is_skipped(secret) && entry(secret, "server").is_some_and(can_keep_url);
+        keeps_url || agent_in_server(secret) == Some(agent.as_str())
     } else {
         secret.metadata.name == Some(name(&agent))
     };
     (kind == "cluster" && leads_to_agent && !has("config")).then_some(agent)
+}
+
+/// Changes the `made` Secret of an agent, so that it has the name and the URL of the `existing` one, if that URL is the cluster's own.
+pub fn keep_url_of(existing: &Secret, made: &mut Secret) {
+    let Some(server) = entry(existing, "server").filter(|server| can_keep_url(server)) else { return };
+    let Ok(mut cluster) = Cluster::read(made) else { return };
+    cluster.keep_url(server);
+    entry(existing, "name").unwrap_or_default().clone_into(&mut cluster.name);
+    cluster.write_to(made);
 }
 
 /// Returns true if the principal created this cluster Secret when the agent connected, and so may update it. A label says
@@ -352,6 +437,36 @@ mod tests {
             secret.data = Some(entries.collect());
             assert_eq!(awaits_credentials(&secret).is_some(), awaits, "{name} {kind} {data:?}");
         }
+    }
+
+    fn with_kept_url() -> Cluster {
+        let agent = AgentName::new("edge-1").unwrap();
+        let mut cluster =
+            Cluster::new(&agent, server("proxy:9090", &agent), &TlsCredentials::new("chain", "key", "ca"));
+        cluster.keep_url("https://10.0.0.1:6443");
+        cluster
+    }
+
+    #[test]
+    fn kept_url_outlasts_new_address_of_the_proxy() {
+        let mut cluster = with_kept_url();
+        assert_eq!(cluster.config["proxyUrl"], "http://proxy:9090?agentName=edge-1");
+        cluster.set_resource_proxy_url("https://[2001:db8::1]:443?agentName=edge-1".to_owned());
+        assert_eq!(cluster.server, "https://10.0.0.1:6443");
+        assert_eq!(cluster.config["proxyUrl"], "http://[2001:db8::1]:443?agentName=edge-1");
+        assert_eq!(cluster.config["tlsClientConfig"]["serverName"], "2001:db8::1");
+    }
+
+    #[test]
+    fn proxy_url_names_agent_unless_there_is_a_candidate() {
+        let name = AgentName::new("edge-1").unwrap();
+        let mut secret = Secret::default();
+        with_kept_url().write_to(&mut secret);
+        assert_eq!(agent(&secret).as_ref(), Some(&name));
+        assert!(!is_direct(&secret, &name));
+
+        secret.labels_mut().insert(label::CANDIDATE_AGENT.to_owned(), name.to_string());
+        assert_eq!((agent(&secret), candidate(&secret)), (None, Some(name)));
     }
 
     #[test]

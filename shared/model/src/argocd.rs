@@ -140,6 +140,8 @@ pub mod annotation {
     pub const MERGED: &str = "tiphys.io/merged";
     /// If this is `true` on a cluster Secret or an Application, Argo CD does not reconcile that cluster or Application.
     pub const SKIP_RECONCILE: &str = "argocd.argoproj.io/skip-reconcile";
+    /// Is set on a cluster Secret while [`SKIP_RECONCILE`] is there only because a handover or its reversal is under way.
+    pub const HANDOVER: &str = "tiphys.io/handover";
     /// The name of the tool that maintains a cluster Secret.
     pub const MANAGED_BY: &str = "managed-by";
     /// Names the Application, as NAME or NAMESPACE_NAME, whose manifests a Secret stores.
@@ -158,6 +160,9 @@ pub mod label {
     pub const IGNORE_SYNC: &str = "argocd-agent.argoproj-labs.io/ignore-sync";
     /// The name of the agent that a cluster Secret represents.
     pub const AGENT_NAME: &str = "argocd-agent.argoproj-labs.io/agent-name";
+    /// The name of the agent that is to take over a directly managed cluster. It overrules [`AGENT_NAME`]. See
+    /// [`candidate`](crate::candidate).
+    pub const CANDIDATE_AGENT: &str = "tiphys.io/candidate-agent";
     /// This is `true` on a cluster Secret that the principal created when its agent logged in.
     pub const SELF_REGISTERED: &str = "argocd-agent.argoproj-labs.io/self-registered-cluster";
     /// On a cluster Secret, this duration overrides `--disconnect-grace-period`, for a cluster that is often off.

@@ -23,6 +23,8 @@ pub mod reason {
     pub const SETTINGS_HELD: &str = "SettingsHeld";
     /// Another owner of a ConfigMap keeps reverting the entries of the control plane.
     pub const MERGE_REVERTED: &str = "MergeReverted";
+    /// The control plane's application controller skips a cluster whose agent is still a candidate.
+    pub const HANDOVER_UNFINISHED: &str = "HandoverUnfinished";
     /// Only one of the control plane and the agent is set to render at the control plane.
     pub const RENDERING_DIFFERS: &str = "RenderingDiffers";
     /// The agent cannot apply the restrictions of its cluster Secret.
@@ -47,7 +49,7 @@ pub mod reason {
 #[serde(default, rename_all = "camelCase")]
 pub struct ArgoCdProblem {
     /// The kind of problem: `VersionDiffers`, `SettingsDiffer`, `RenderingDiffers`, `RestrictionsDiffer`, `RestrictionsBlocked`,
-    /// `SecretKeyMissing`, `SecretKeyRemoved`, `SettingsHeld` or `MergeReverted`. Later releases may report others.
+    /// `SecretKeyMissing`, `SecretKeyRemoved`, `SettingsHeld`, `MergeReverted` or `HandoverUnfinished`. Later releases may report others.
     pub reason: String,
     /// The namespace of the object on the cluster.
     pub namespace: String,
@@ -74,7 +76,8 @@ impl ArgoCdProblem {
 
     /// Returns the reason as the label of a metric. An agent could create any number of time series with unknown ones.
     pub fn metric_label(&self) -> &'static str {
-        let mut known = reason::DIFFERENCES.into_iter().chain(reason::OF_AGENT);
+        let mut known =
+            reason::DIFFERENCES.into_iter().chain(reason::OF_AGENT).chain([reason::HANDOVER_UNFINISHED]);
         known.find(|known| *known == self.reason).unwrap_or("Other")
     }
 

@@ -85,7 +85,16 @@ impl<'a> CacheKey<'a> {
 /// Returns the keys under which Argo CD may keep the resource tree of an Application, or its first shard: with compression, which
 /// is the default, and without. `None` means Argo CD's own namespace.
 pub fn tree_keys(namespace: Option<&str>, name: &str) -> [String; 2] {
-    let key = CacheKey { prefix: RESOURCES_TREE, namespace, name, suffix: CACHE_VERSION };
+    with_and_without_compression(RESOURCES_TREE, namespace, name)
+}
+
+/// Like [`tree_keys`], for the live and desired state of an Application's resources.
+pub fn managed_resources_keys(namespace: Option<&str>, name: &str) -> [String; 2] {
+    with_and_without_compression(MANAGED_RESOURCES, namespace, name)
+}
+
+fn with_and_without_compression(prefix: &'static str, namespace: Option<&str>, name: &str) -> [String; 2] {
+    let key = CacheKey { prefix, namespace, name, suffix: CACHE_VERSION };
     let plain = key.in_namespace(namespace);
     [format!("{plain}.gz"), plain]
 }

@@ -181,6 +181,9 @@ wire_names! {
         /// The namespaces to which the agent's cluster Secret limits Argo CD. They are only sent between peers with the feature
         /// `asks-for-settings`.
         ClusterRestrictions = "clusterRestrictions",
+        /// Whether an agent is a [candidate](crate::candidate), a request to such an agent, or its answer. These are only sent
+        /// between peers with the feature `candidate`.
+        Candidate = "candidate",
         /// A request to the cluster's API server, or the response to it.
         Resource = "resource",
         /// A step of a resync, which compares the resources on both sides.
@@ -245,10 +248,9 @@ wire_names! {
         UsesSet = "uses-set",
         /// Acknowledges another event.
         Processed = "processed",
-        /// A type of argocd-agent's protocol that Tiphys does not send. Its requests to a cluster's API server have the HTTP
-        /// method as their type, as `Verb`.
+        /// A request to a candidate. Requests to a cluster's API server have the HTTP method as their type, as `Verb`.
         Get = "get",
-        /// Answers a request to the cluster's API server.
+        /// Answers a request to the cluster's API server, or to a candidate.
         Response = "response",
         RedisRequest = "redis-request",
         RedisResponse = "redis-response",

@@ -10,6 +10,7 @@ pub mod argocd_problem;
 pub mod argocd_settings;
 pub mod cache_key;
 mod cache_value;
+pub mod candidate;
 pub mod catalog;
 pub mod causes;
 pub mod cluster;

@@ -2,17 +2,41 @@
 
 use std::{fmt, io};
 
-use serde::Deserializer as _;
 use serde::de::{self, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer as _};
 use serde_json::Value;
+use sha2::{Digest as _, Sha256};
 
 use super::argocd::annotation::TRACKING_ID;
 use super::cache_value::{self, Encoder};
+use super::candidate::{ManifestDigests, resource_name};
 
 /// The fields of an item that hold the resource, each as JSON in a string.
 const STATES: [&str; 4] = ["liveState", "normalizedLiveState", "predictedLiveState", "targetState"];
 /// The length limit of a label's value in Kubernetes.
 const MAX_LABEL_LENGTH: usize = 63;
+
+/// The parts of an item that identify a resource and its manifest.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Manifest {
+    group: String,
+    kind: String,
+    namespace: String,
+    name: String,
+    target_state: String,
+}
+
+/// Returns the digest of each manifest in a cached list. Argo CD has masked the values of Secrets in it.
+pub fn manifest_digests(entry: &[u8]) -> io::Result<ManifestDigests> {
+    let manifests: Option<Vec<Manifest>> = serde_json::from_reader(cache_value::decoder(entry))?;
+    let mut digests = ManifestDigests::new();
+    for Manifest { group, kind, namespace, name, target_state } in manifests.unwrap_or_default() {
+        let digest = Sha256::digest(target_state).iter().map(|byte| format!("{byte:02x}")).collect();
+        digests.insert(resource_name(&group, &kind, &namespace, &name), digest);
+    }
+    Ok(digests)
+}
 
 /// A change of the name by which resources are tracked. An Application's name there is `NAME` in Argo CD's own namespace, and
 /// `NAMESPACE_NAME` in any other.

@@ -16,6 +16,7 @@ pub mod operations;
 pub mod outbox;
 pub mod ownership;
 pub mod preserved;
+pub mod preview;
 pub mod quiet;
 pub mod refused;
 pub mod resync;

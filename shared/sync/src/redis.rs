@@ -3,6 +3,7 @@
 //! Redis only holds data that Argo CD displays, so the system works without it. While it is unavailable, calls fail
 //! within seconds, and one warning is logged.
 
+mod manifests;
 mod options;
 mod subscriber;
 

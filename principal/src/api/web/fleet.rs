@@ -226,6 +226,9 @@ impl Agent {
         let address =
             connected.and_then(|status| status.principal.clone().or_else(|| principal.agents.own_address()));
         let known = principal.agents.get(&entry.name);
+        let clusters = &principal.applications.mapping.clusters;
+        let mut argocd_problems = Vec::from_iter(clusters.unfinished_handover(&entry.name));
+        argocd_problems.extend(known.iter().flat_map(|agent| agent.argocd_problems()));
         let summary = AgentSummary {
             name: entry.name.clone(),
             state: entry.state().to_owned(),
@@ -243,7 +246,8 @@ impl Agent {
             kubernetes_version: entry.versions.kubernetes.clone(),
             is_elsewhere: status.is_some_and(|status| status.principal.is_some()),
             principal: address.as_deref().map(str::to_owned),
-            labels: principal.applications.mapping.clusters.user_labels(&entry.name),
+            is_candidate: clusters.is_candidate(&entry.name),
+            labels: clusters.user_labels(&entry.name),
             session: Session {
                 lag_seconds: status.and_then(|status| status.lag).map(|lag| lag.as_secs_f64()),
                 outbox: status.map_or(0, |status| status.outbox),
@@ -257,7 +261,7 @@ impl Agent {
                 certificate_due: status.and_then(|status| status.certificate_due),
                 argocd_namespace: known.as_ref().and_then(|agent| agent.argocd_namespace()),
                 argocd_in_chart: known.as_ref().is_some_and(|agent| agent.has_argocd_in_chart()),
-                argocd_problems: known.map_or_else(Vec::new, |agent| agent.argocd_problems()),
+                argocd_problems,
             },
         };
         Self { summary, command: entry.command(), pause: entry.part, applications }

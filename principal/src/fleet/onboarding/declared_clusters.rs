@@ -92,7 +92,8 @@ impl DeclaredClusters {
             return Ok(Progress::Failed);
         }
 
-        let whole = self.whole_secret(&agent).await?;
+        let mut whole = self.whole_secret(&agent).await?;
+        cluster_secret::keep_url_of(&secret, &mut whole);
         let data = secret.data.get_or_insert_default();
         for (key, value) in whole.data.unwrap_or_default() {
             data.entry(key).or_insert(value);

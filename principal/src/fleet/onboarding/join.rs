@@ -15,7 +15,7 @@ use tiphys_kube::client;
 use tiphys_kube::client::is_conflict;
 use tiphys_kube::cluster_secret::{self, Cluster};
 use tiphys_model::AgentName;
-use tiphys_model::argocd::annotation;
+use tiphys_model::argocd::{annotation, label};
 use tiphys_net::transport::Peer;
 use tiphys_proto::join::join_server::Join;
 use tiphys_proto::join::{
@@ -109,6 +109,16 @@ impl Enrolment {
     /// warning for the user, which is empty if all is well.
     async fn register(&self, token: &ValidToken, ca: &Ca, authorities: &str) -> String {
         let agent = &token.agent;
+        // The cluster has a Secret, even if that has lost its label since the token was made.
+        if token.labels.contains_key(label::CANDIDATE_AGENT) {
+            if self.registry.clusters().has(agent) {
+                return String::new();
+            }
+            return format!(
+                "the cluster's Secret lacks the label {}={agent}; set it there",
+                label::CANDIDATE_AGENT
+            );
+        }
         // For the usual name, the API server decides, because the watch may lag.
         let known = self.registry.clusters().secret_name(agent);
         if let Some(secret) = known.filter(|secret| *secret != cluster_secret::name(agent)) {

@@ -103,7 +103,10 @@ impl Registration {
     async fn renewed_secret(&self, agent: &AgentName, existing: &Secret) -> Result<Secret, Error> {
         let cluster = Cluster::read(existing).ok();
         let token = cluster.as_ref().and_then(Cluster::token).filter(|token| self.is_current(token, agent));
-        let desired = self.desired_secret(agent, token.map(str::to_owned)).await?;
+        let mut desired = self.desired_secret(agent, token.map(str::to_owned)).await?;
+        if cluster.as_ref().is_some_and(Cluster::has_kept_url) {
+            cluster_secret::keep_url_of(existing, &mut desired);
+        }
 
         let mut renewed = existing.clone();
         renewed.data.get_or_insert_default().extend(desired.data.unwrap_or_default());

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::caller::{Caller, UnverifiedRequest};
 use super::discovery::DiscoveryRequest;
-use super::{Proxy, bad_request};
+use super::{Proxy, bad_request, kept_url};
 use crate::fleet::sessions::{Agent, Unavailable};
 use crate::routing::pauses::PauseStatus;
 
@@ -80,9 +80,13 @@ impl Proxy {
         peer: &Peer,
     ) -> Result<ProxyAnswer, Refusal> {
         let (mut parts, incoming) = request.into_parts();
-        let caller = self.authenticate(&parts, peer)?;
+        let mut caller = self.authenticate(&parts, peer)?;
         record.user.clone_from(&caller.user);
         record.agent = caller.agent.to_string();
+        if let Some(target) = &peer.connect_target {
+            let server = self.principal.applications.mapping.clusters.server(&caller.agent);
+            caller.path = kept_url::path_on_cluster(&caller.agent, server.as_deref(), target, &caller.path)?;
+        }
         let agent = self.principal.agents.get(&caller.agent);
         if agent.is_some() {
             self.principal.metrics.proxy_requests.with_label_values(&[caller.agent.as_str()]).inc();

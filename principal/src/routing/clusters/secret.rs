@@ -5,18 +5,17 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
-use kube::ResourceExt as _;
 use tiphys_admin::agent_registry::SecretIdentity;
 use tiphys_kube::cluster_secret;
 use tiphys_model::AgentName;
-use tiphys_model::argocd::{annotation, is_true, label};
+use tiphys_model::argocd::label;
 use tiphys_model::cluster_restrictions::ClusterRestrictions;
 use tiphys_model::rendering::Rendering;
 
 /// Identifies a cluster Secret. The order keeps the Secrets that name one agent together.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SecretKey {
-    /// The agent that the Secret names, or `None` if it names none.
+    /// The agent that the Secret names, also as a candidate, or `None` if it names none.
     pub(crate) agent: Option<AgentName>,
     /// The name of the Secret.
     pub(crate) secret: String,
@@ -36,22 +35,25 @@ pub(crate) struct ClusterSecret {
     pub(super) created: Option<Timestamp>,
     /// True if the Secret lets the control plane's own application controller deploy to the cluster, without an agent.
     pub(super) is_direct: bool,
+    /// True if the Secret names its agent as a candidate.
+    pub(super) has_candidate: bool,
+    /// True if the control plane's own application controller leaves the cluster alone.
+    pub(super) is_skipped: bool,
 }
 
 impl ClusterSecret {
     /// Parses a cluster Secret or the Secret of a machine. Returns `None` for any other Secret.
     pub(crate) fn read(secret: &Secret) -> Option<Arc<Self>> {
         let labels = secret.metadata.labels.clone()?;
-        let agent = cluster_secret::agent(secret);
+        let candidate = cluster_secret::candidate(secret);
+        let has_candidate = candidate.is_some();
+        let agent = candidate.or_else(|| cluster_secret::agent(secret));
         if agent.is_none() && labels.get(label::SECRET_TYPE).is_none_or(|kind| kind != "cluster") {
             return None;
         }
 
-        let text = |key| {
-            let value = secret.data.as_ref()?.get(key)?;
-            String::from_utf8(value.0.clone()).ok().filter(|text| !text.is_empty())
-        };
-        let is_skipped = secret.annotations().get(annotation::SKIP_RECONCILE).is_some_and(|it| is_true(it));
+        let text = |key| cluster_secret::entry(secret, key).map(str::to_owned);
+        let is_skipped = cluster_secret::is_skipped(secret);
         let is_direct =
             agent.as_ref().is_none_or(|agent| !is_skipped && cluster_secret::is_direct(secret, agent));
         Some(Arc::new(Self {
@@ -63,6 +65,8 @@ impl ClusterSecret {
             labels,
             created: secret.metadata.creation_timestamp.as_ref().map(|time| time.0),
             is_direct,
+            has_candidate,
+            is_skipped,
         }))
     }
 
@@ -75,7 +79,13 @@ impl ClusterSecret {
             && self.restrictions == other.restrictions
             && self.created == other.created
             && self.is_direct == other.is_direct
+            && self.has_candidate == other.has_candidate
             && self.is_rendered_at_control_plane() == other.is_rendered_at_control_plane()
+    }
+
+    /// Returns true if an agent for which this Secret counts is only a candidate.
+    pub(super) fn is_of_candidate(&self) -> bool {
+        self.has_candidate || self.key.agent.is_none()
     }
 
     pub(super) fn is_rendered_at_control_plane(&self) -> bool {

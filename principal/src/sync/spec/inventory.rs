@@ -248,8 +248,11 @@ impl Inventory {
 
     /// Returns the originals of one kind that a managed agent must have copies of.
     pub(crate) fn originals_of_kind(&self, kind: Kind, agent: &AgentName) -> Vec<Arc<Object>> {
-        let mut originals =
-            if kind == Kind::Application { self.candidates_for(agent) } else { self.stores.of(kind).all() };
+        let mut originals = if kind == Kind::Application {
+            self.possible_applications(agent)
+        } else {
+            self.stores.of(kind).all()
+        };
         for object in &mut originals {
             *object = self.as_restricted(kind, object);
         }
@@ -257,9 +260,17 @@ impl Inventory {
         originals
     }
 
+    /// Returns the original Applications that a managed agent has, or that a candidate gets with the handover.
+    pub(crate) fn applications_after_handover(&self, agent: &AgentName) -> Vec<Arc<Object>> {
+        let mut applications = self.possible_applications(agent);
+        applications
+            .retain(|application| self.mapping.owner_after_handovers(application).as_ref() == Some(agent));
+        applications
+    }
+
     /// Returns the Applications that may lead to the agent by their namespace or their destination, without reading those of
     /// the other agents. The mapping decides which of them do.
-    fn candidates_for(&self, agent: &AgentName) -> Vec<Arc<Object>> {
+    fn possible_applications(&self, agent: &AgentName) -> Vec<Arc<Object>> {
         if self.mapping.by_destination {
             self.applications_naming(&self.mapping.clusters.names(agent))
         } else {
@@ -380,7 +391,7 @@ impl Inventory {
 
     /// Returns the originals and copies for which [`Self::agent_running`] is this agent, without reading those of other agents.
     pub(crate) fn applications_running_on(&self, agent: &AgentName) -> Vec<Arc<Object>> {
-        let mut applications = self.candidates_for(agent);
+        let mut applications = self.possible_applications(agent);
         if self.mapping.by_destination {
             // The copies from an autonomous agent are in its namespace, whichever destination they have.
             applications.retain(|application| application.namespace() != agent.as_str());

@@ -46,7 +46,7 @@ const PLUGIN_ERRORS: [&str; 2] = ["find cmp-server plugin", "find plugin support
 const MAX_NAMED: usize = 3;
 
 /// Returns the notices about an Application whose cluster has `reported` this status.
-pub(super) fn notices(
+pub(crate) fn notices(
     inventory: &Inventory,
     agent: &Agent,
     application: &Object,
@@ -89,13 +89,15 @@ fn is_access_error(error: &str) -> bool {
 }
 
 fn missing_plugin(agent: &AgentName, error: &str) -> Option<String> {
-    PLUGIN_ERRORS.iter().any(|part| error.contains(part)).then(|| {
-        format!(
-            "the repo-server on the cluster of agent {agent} has no plugin for this Application, and those of the control plane are \
-             not sent to clusters. Add the plugin's sidecar there, or {}",
-            other_choice(agent)
-        )
-    })
+    PLUGIN_ERRORS.iter().any(|part| error.contains(part)).then(|| lacking_plugin(agent))
+}
+
+pub(crate) fn lacking_plugin(agent: &AgentName) -> String {
+    format!(
+        "the repo-server on the cluster of agent {agent} has no plugin for this Application, and those of the control plane are \
+         not sent to clusters. Add the plugin's sidecar there, or {}",
+        other_choice(agent)
+    )
 }
 
 fn other_choice(agent: &AgentName) -> String {

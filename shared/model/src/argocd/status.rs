@@ -290,6 +290,10 @@ impl<'a> ResourceStatus<'a> {
         self.0["requiresPruning"] == true
     }
 
+    pub fn is_hook(self) -> bool {
+        self.0["hook"] == true
+    }
+
     /// Returns true if the resource is itself an Application, as in the app-of-apps pattern.
     pub fn is_application(self) -> bool {
         is_application(self.0)

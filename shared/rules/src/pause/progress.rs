@@ -186,8 +186,8 @@ pub struct Details {
     /// The pauses in force at the agent that the log lacks. Some were lost from the log; those with the version 0 were set at
     /// the agent itself.
     pub agent_pauses: Vec<Record>,
-    /// True if the cluster may still deploy: a label selector may hide Applications from the agent, or the agent is dormant and
-    /// has not stopped Argo CD.
+    /// True if the cluster may still deploy: a label selector may hide Applications from the agent, the agent is dormant and
+    /// has not stopped Argo CD, or it is only a candidate.
     pub may_deploy: bool,
     /// Why the connected agent cannot use its cluster's API server or, on a machine without Kubernetes, its runner.
     pub cluster_problem: Option<String>,

@@ -89,6 +89,8 @@ pub enum Feature {
     /// The agent wants the control plane's settings, and applies the restrictions of its cluster Secret. Managed agents offer it
     /// with `--sync-settings`.
     AsksForSettings,
+    /// The agent can be a [candidate](tiphys_model::candidate), and gives a new copy the whole status that is sent with it.
+    Candidate,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -11,6 +11,7 @@ use tiphys_test::installation::{Edge, Installation, ServedCluster, Servers, relo
 use crate::harness::fleet::Fleet;
 
 mod admission;
+mod candidates;
 mod declared;
 mod joining;
 mod revocation;

@@ -405,7 +405,10 @@ pub(super) async fn agents(Running(fleet): Running<PauseController>) -> Json<Vec
             Some(status) => row.principal = status.principal.clone().or_else(|| fleet.agents.own_address()),
             None => row.disconnected_since = fleet.registry.disconnected_since(&name),
         }
-        if dormant.get(&name).is_some_and(|agent| agent.may_deploy) {
+        // No pause stops the control plane's own controller, which deploys to the cluster of a candidate.
+        if dormant.get(&name).is_some_and(|agent| agent.may_deploy)
+            || fleet.registry.clusters().is_candidate(&name)
+        {
             row.details.may_deploy = true;
         }
         rows.push(row);

@@ -70,6 +70,8 @@ impl OriginalState {
 pub(super) enum Fact {
     /// The agent's mode and options let it have resources of this kind.
     AgentGetsKind,
+    /// The control plane's own application controller is responsible for the agent's cluster.
+    AgentIsCandidate,
     /// The agent's present or last session is with another principal.
     AgentIsElsewhere,
     /// The agent can delete a copy without its workload. Older agents obey the finalizers that they were sent last.
@@ -185,6 +187,10 @@ pub(super) fn judge_without_agent(kind: Kind, original: OriginalState) -> Option
 /// Decides about the copy of an agent that has connected since this process started.
 pub(super) fn judge(kind: Kind, original: OriginalState, observed: &impl Observations) -> CopyVerdict {
     if kind.is_optional() && !observed.is_true(Fact::AgentGetsKind) {
+        return CopyVerdict::Skip;
+    }
+    // A candidate removes all its Applications by itself, without their workloads.
+    if kind == Kind::Application && observed.is_true(Fact::AgentIsCandidate) {
         return CopyVerdict::Skip;
     }
     // The new original replaces the copy. A deletion by name could hit its successor.

@@ -111,7 +111,7 @@ impl Inventory {
 
     /// Returns true if an Application of the agent uses the project, even one that is not synchronised at the moment.
     pub(crate) fn is_needed(&self, project: &str, agent: &AgentName) -> bool {
-        self.candidates_for(agent).iter().any(|application| {
+        self.possible_applications(agent).iter().any(|application| {
             project_of(application) == project
                 && self.mapping.rule_allows(Rule::NamesAgent, Kind::Application, application, agent, None)
         })
