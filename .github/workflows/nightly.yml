@@ -23,6 +23,7 @@ jobs:
           - gitops
           - upgrades
           - same-as-direct
+          - handover
           - footprint
           - cert-manager
           - fuzz

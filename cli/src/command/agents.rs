@@ -9,6 +9,8 @@ mod cluster_rendering;
 mod control_argocd;
 mod create;
 mod delete;
+mod direct_cluster;
+mod handover;
 mod helm_values;
 mod image;
 mod move_to;
@@ -50,6 +52,9 @@ pub(super) enum Verb {
     Add(add::Add),
     Upgrade(upgrade::Upgrade),
     Values(values::Values),
+    Handover(handover::Handover),
+    Handback(handover::Handback),
+    DropCredentials(handover::DropCredentials),
     /// Register an agent with Argo CD, for `pki issue agent`
     Create(Create),
     /// List the agents with their state and versions
@@ -157,6 +162,9 @@ pub(super) async fn run(program: Program, given: &ArgMatches, targets: &Targets)
         verb,
         Verb::Add(_)
             | Verb::Upgrade(_)
+            | Verb::Handover(_)
+            | Verb::Handback(_)
+            | Verb::DropCredentials(_)
             | Verb::Create(_)
             | Verb::Reconfigure(_)
             | Verb::Move { .. }
@@ -168,6 +176,9 @@ pub(super) async fn run(program: Program, given: &ArgMatches, targets: &Targets)
         Verb::Add(options) => add::run(&site, targets, options).await,
         Verb::Upgrade(options) => upgrade::run(&site, targets, options).await,
         Verb::Values(options) => values::run(&site, options).await,
+        Verb::Handover(options) => handover::hand_over(&site, targets, options).await,
+        Verb::Handback(options) => handover::hand_back(&site, targets, options).await,
+        Verb::DropCredentials(options) => handover::drop_credentials(&site, options).await,
         Verb::Create(options) => create(&site, options).await,
         Verb::Approve { name, consent, dry_run } => approve::run(&site, &name, consent, dry_run).await,
         Verb::List { label, output } => {
@@ -407,12 +418,12 @@ async fn reconfigure(site: &Site, options: Reconfigure) -> Result<(), Failure> {
     if cluster.is_direct(name.as_str()) {
         if address.is_none() || !options.reissue_client_cert {
             return Err(Failure::usage(format!("Argo CD reaches the cluster of agent {name} directly, at {}", cluster.server))
-                .remedy("give --resource-proxy-server and --reissue-client-cert, which replace its URL and credentials"));
+                .remedy(format!("run `tiphys agent handover {name}`, which keeps that URL; or give --resource-proxy-server and --reissue-client-cert, which replace it")));
         }
         cluster.config.clear();
     }
     if let Some(address) = address {
-        cluster.server = server_url(&address, &name)?;
+        cluster.set_resource_proxy_url(server_url(&address, &name)?);
     }
     for (field, value) in
         [("username", options.resource_proxy_username), ("password", options.resource_proxy_password)]

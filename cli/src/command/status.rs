@@ -212,6 +212,14 @@ fn say_argocd_problems(fleet: &Fleet) {
 /// Reports unreachable and stalled clusters, refused agents, warnings, overdue certificates and held deletions below the table.
 fn say_problems(fleet: &Fleet) {
     say_argocd_problems(fleet);
+    let candidates: Vec<&str> =
+        fleet.agents.iter().filter(|row| row.is_candidate).map(|row| row.agent.as_str()).collect();
+    if !candidates.is_empty() {
+        output::say(&format!(
+            "candidates, which get no Applications before `tiphys agent handover`: {}",
+            candidates.join(", ")
+        ));
+    }
     for row in &fleet.agents {
         if let Some(problem) = &row.cluster_problem {
             output::say(&unreachable(&row.agent, problem));

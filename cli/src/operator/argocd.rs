@@ -10,6 +10,9 @@ use tiphys_model::versions::{MinorVersion, argocd_version};
 use super::installation::Workload;
 
 pub(crate) const SERVER: &str = "server";
+/// The first version of Argo CD that obeys `skip-reconcile` on a cluster Secret.
+pub(crate) const SKIPS_CLUSTERS_SINCE: MinorVersion = MinorVersion { major: 3, minor: 4 };
+
 pub(crate) const CONTROLLER: &str = "application-controller";
 pub(crate) const REPO_SERVER: &str = "repo-server";
 pub(crate) const REDIS: &str = "redis";

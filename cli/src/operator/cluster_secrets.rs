@@ -47,7 +47,8 @@ pub(crate) async fn find_cluster_secrets(site: &Site, agent: &AgentName) -> Resu
 
 /// Returns the clusters in `secrets`, with the Secret for each agent that the principal chooses.
 pub(crate) async fn clusters_of(site: &Site, secrets: &[Secret]) -> Clusters {
-    let agents = secrets.iter().filter_map(cluster_secret::agent);
+    let agents =
+        secrets.iter().filter_map(|it| cluster_secret::agent(it).or_else(|| cluster_secret::candidate(it)));
     let shards: BTreeSet<String> = agents.map(|agent| agent_registry::shard_of(&agent)).collect();
     let maps = site.api::<ConfigMap>();
     // For a user who may not read the registry, the choice is that for agents which have never connected.
@@ -82,6 +83,12 @@ pub(crate) async fn cluster_secret_of(site: &Site, agent: &AgentName) -> Result<
     let found = find_cluster_secrets(site, agent).await?;
     let count = found.len();
     if count == 0 {
+        if secret_of_candidate(site, agent).await?.is_some() {
+            return Err(Failure::new(format!(
+                "agent {agent} is only a candidate, and Argo CD reaches its cluster directly"
+            ))
+            .remedy(format!("run `tiphys agent handover {agent}` first")));
+        }
         return Err(not_registered(site, agent));
     }
     let names = joined(found.iter().map(ResourceExt::name_any), "");
@@ -93,6 +100,33 @@ pub(crate) async fn cluster_secret_of(site: &Site, agent: &AgentName) -> Result<
         .remedy(format!("delete all but one of {names}"))
 }
 
+/// Returns the Secret of the directly managed cluster whose candidate the agent is, or `None` if it is no candidate.
+pub(crate) async fn secret_of_candidate(site: &Site, agent: &AgentName) -> Result<Option<Secret>, Failure> {
+    let secrets = cluster_secrets(site, agent).await?;
+    let clusters = Clusters::from_secrets(&secrets);
+    // Only the registry knows the cluster of a candidate whose Secret has lost its label.
+    let entry = agent_registry::read(&site.api(), agent).await.unwrap_or_default();
+    clusters.remember(agent, entry.secret.as_ref());
+    let name = clusters.secret_name(agent).filter(|_| clusters.is_candidate(agent));
+    Ok(secrets.into_iter().find(|secret| name.is_some() && secret.metadata.name == name))
+}
+
+pub(crate) async fn secret_of_agent_or_candidate(site: &Site, agent: &AgentName) -> Result<Secret, Failure> {
+    if let Some(secret) = secret_of_candidate(site, agent).await? {
+        return Ok(secret);
+    }
+    if find_cluster_secrets(site, agent).await?.is_empty() {
+        return Err(Failure::new(format!(
+            "no cluster Secret in namespace {} names agent {agent}",
+            site.namespace
+        ))
+        .remedy(format!(
+            "see `tiphys agent list`, or add it with `tiphys agent add {agent} --cluster CLUSTER`"
+        )));
+    }
+    cluster_secret_of(site, agent).await
+}
+
 /// Parses the `KEY=VALUE` values of `--label`. Fails for a repeated key, and for the labels that Tiphys sets itself.
 pub(crate) fn parse_labels(given: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     let mut labels = BTreeMap::new();
@@ -101,7 +135,7 @@ pub(crate) fn parse_labels(given: &[String]) -> Result<BTreeMap<String, String>,
             Failure::usage(format!("--label {text:?} {what}")).remedy("write KEY=VALUE, each key once")
         };
         let (key, value) = text.split_once('=').ok_or_else(|| wrong("is not KEY=VALUE"))?;
-        if [label::AGENT_NAME, label::SECRET_TYPE].contains(&key) {
+        if [label::AGENT_NAME, label::CANDIDATE_AGENT, label::SECRET_TYPE].contains(&key) {
             return Err(wrong("is set by this command"));
         }
         if labels.insert(key.to_owned(), value.to_owned()).is_some() {

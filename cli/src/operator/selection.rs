@@ -93,6 +93,11 @@ impl Selection {
         self.selector.is_some()
     }
 
+    /// Returns the selector of `-l` alone, or `None` without that flag.
+    pub(crate) fn labels(&self) -> Option<&str> {
+        self.selector.as_deref()
+    }
+
     /// Returns one label selector that expresses both the names and the selector, or `None` if all agents are selected.
     pub(crate) fn selector(&self) -> Option<String> {
         match (selector::of_agents(&self.names), &self.selector) {

@@ -179,6 +179,9 @@ pub(crate) struct Row {
     /// Why the agent takes its cluster's application controller for stalled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stall: Option<String>,
+    /// True while the control plane's own application controller is responsible for the agent's cluster.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_candidate: bool,
     /// The namespace of a managed agent and its Argo CD, if it has reported that.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) argocd_namespace: Option<String>,

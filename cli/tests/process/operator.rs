@@ -475,6 +475,29 @@ async fn agent_with_name_of_direct_cluster_is_not_created() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn candidate_comes_and_goes_without_touching_the_cluster() {
+    let operator = operator().await;
+    operator.does("pki init").await;
+    let secret = json!({
+        "metadata": {"name": "direct", "labels": {"argocd.argoproj.io/secret-type": "cluster"}},
+        "stringData": {"name": "prod", "server": "https://192.0.2.1", "config": r#"{"bearerToken":"admin"}"#},
+    });
+    let secrets: Api<Secret> = Api::namespaced(operator.control.client.clone(), "argocd");
+    let before =
+        secrets.create(&PostParams::default(), &serde_json::from_value(secret).unwrap()).await.unwrap();
+
+    operator.does("agent add edge-1 --cluster https://192.0.2.1 --server principal:8443").await;
+    let labelled = secrets.get("direct").await.unwrap();
+    assert_eq!(labelled.metadata.labels.unwrap()["tiphys.io/candidate-agent"], "edge-1");
+    let refused = operator.run("agent drop-credentials edge-1 --yes").await;
+    assert!(refused.code == Some(1) && refused.stderr.contains("not handed over"), "{}", refused.stderr);
+
+    operator.does("agent delete edge-1").await;
+    let after = secrets.get("direct").await.unwrap();
+    assert_eq!((after.metadata.labels, after.data), (before.metadata.labels, before.data));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refusals_beside_handmade_secrets_have_true_reasons() {
     let operator = operator().await;
     operator.does("pki init").await;

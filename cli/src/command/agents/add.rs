@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
-use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::api::core::v1::{Namespace, Secret};
+use kube::ResourceExt as _;
 use kube::api::{Api, ObjectMeta, PostParams};
 use serde::Serialize;
 use tiphys_core::process::options;
@@ -13,13 +14,14 @@ use tiphys_model::pattern::NamePattern;
 use tiphys_model::rendering::Rendering;
 use tiphys_model::{AgentName, Mode};
 
-use super::argocd_manifests;
 use super::blueprint::{Blueprint, InstallArgoCd, mode_parser};
 use super::cluster_rendering::warn_of_gaps;
 use super::helm_values::Release;
 use super::name::{own_secret, shares_namespace};
 use super::token::{ClusterLabels, Terms, check_no_machine, check_ttl};
+use super::{argocd_manifests, direct_cluster, handover};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
+use crate::operator::cluster_secrets::cluster_secrets;
 use crate::operator::{DryRun, Site, Targets, names};
 use crate::output::{self, Output, Table};
 
@@ -35,12 +37,17 @@ Examples:
   tiphys agent add edge-1
   # with labels, and with the token as a field for a pipeline
   tiphys agent add edge-1 --label env=production --output json
+  # for a cluster that Argo CD manages directly, before `agent handover`
+  tiphys agent add edge-1 --cluster production
   # install at once, if both clusters can be reached from here
   tiphys agent add edge-1 --agent-context cluster-1 | sh")]
 pub(crate) struct Add {
     /// Name of the new agent
     #[arg(value_name = "NAME")]
     agent: AgentName,
+    /// Name or URL of the cluster in Argo CD, if that manages it directly and calls it otherwise than NAME
+    #[arg(long, value_name = "CLUSTER")]
+    cluster: Option<String>,
     /// Which side owns the Applications: the control plane (managed) or the cluster (autonomous)
     #[arg(long, value_name = "MODE", default_value = "managed", value_parser = mode_parser())]
     mode: Mode,
@@ -99,6 +106,7 @@ struct Added<'a> {
 pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<(), Failure> {
     let Add {
         agent,
+        cluster: wanted_cluster,
         mode,
         rendering: chosen,
         install_argocd,
@@ -116,9 +124,17 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<
     let mut labels = labels.parse_all()?;
     let cluster = targets.agent_access()?;
     let namespace = targets.agent_namespace()?;
-    check_name(site, &agent).await?;
+    let mut secrets = cluster_secrets(site, &agent).await?;
+    let direct = check_name(site, &secrets, &agent, wanted_cluster.as_deref(), mode).await?;
+    if let Some(direct) = &direct {
+        // The token has the label, too, so that the join makes no Secret. The values are those for the labelled Secret.
+        labels.insert(label::CANDIDATE_AGENT.to_owned(), agent.to_string());
+        for secret in secrets.iter_mut().filter(|secret| secret.name_any() == direct.name_any()) {
+            secret.labels_mut().extend(labels.clone());
+        }
+    }
 
-    let blueprint = Blueprint::read(site, Some(&agent), mode, chart.as_deref()).await?;
+    let blueprint = Blueprint::with_secrets(site, Some(&agent), &secrets, mode, chart.as_deref()).await?;
     let rendering = blueprint.rendering(chosen)?;
     let server = blueprint.server(server.as_deref()).await?;
     let install = argocd_manifests.is_none().then_some(install_argocd);
@@ -129,7 +145,7 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<
     {
         warn_unless_allowed(&agent, &settings.sync.allowed_namespaces);
     }
-    warn_of_gaps(site, &agent, mode, rendering.unwrap_or_default(), blueprint.principal.as_ref()).await;
+    warn_of_gaps(site, &agent, mode, rendering.unwrap_or_default(), &blueprint).await;
     blueprint.name_pull_secrets(&namespace);
     if blueprint.are_settings_sent() && install != Some(InstallArgoCd::True) {
         output::say(
@@ -145,6 +161,9 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<
     let terms =
         Terms { agent: &agent, labels: &labels, ca_secret_name: &ca_secret_name, ttl, replace, dry_run };
     let (token, expires) = terms.issue(site).await?;
+    if let Some(direct) = &direct {
+        direct_cluster::label(site, direct, &labels, dry_run).await?;
+    }
     // With mapping by destination, the Applications of a managed agent are in other namespaces.
     if !blueprint.by_destination() {
         create_namespace(site, &agent, dry_run).await?;
@@ -192,7 +211,15 @@ fn warn_unless_allowed(agent: &AgentName, allowed: &[NamePattern]) {
 
 /// Refuses a name that belongs to the control plane, to a machine without Kubernetes or to another cluster. A name such as
 /// `default`, whose namespace Kubernetes uses, only gets a warning.
-async fn check_name(site: &Site, agent: &AgentName) -> Result<(), Failure> {
+///
+/// Returns the Secret of the directly managed cluster whose candidate the agent is to be. `wanted` is the value of `--cluster`.
+async fn check_name(
+    site: &Site,
+    secrets: &[Secret],
+    agent: &AgentName,
+    wanted: Option<&str>,
+    mode: Mode,
+) -> Result<Option<Secret>, Failure> {
     // The agent would get the Applications that the control plane deploys itself.
     if agent.as_str() == site.namespace || agent.as_str() == "in-cluster" {
         return Err(Failure::usage(format!("{agent} is the control plane's own namespace or cluster"))
@@ -202,12 +229,24 @@ async fn check_name(site: &Site, agent: &AgentName) -> Result<(), Failure> {
         output::say(&format!("warning: {warning}"));
     }
     check_no_machine(site, agent).await?;
+    if let Some(direct) = direct_cluster::find(secrets, agent, wanted)? {
+        if mode == Mode::Autonomous {
+            return Err(Failure::usage(
+                "the control plane has the Applications of this cluster, so its agent must be managed",
+            )
+            .remedy("leave out --mode"));
+        }
+        handover::check_support(site, agent).await?;
+        return Ok(Some(direct.clone()));
+    }
     if own_secret(site, agent).await?.is_some() {
         output::say(
             "note: this cluster is known; if it has an agent, `tiphys agent upgrade` keeps its resourceProxy.role",
         );
+    } else {
+        direct_cluster::mention_flag(secrets);
     }
-    Ok(())
+    Ok(None)
 }
 
 /// Creates the namespace for the agent's Applications at the control plane, unless it exists. With `dry_run`, the API server

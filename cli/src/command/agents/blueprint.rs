@@ -48,7 +48,7 @@ pub(super) struct Blueprint<'a> {
     /// `None` if no installation of a principal was found.
     pub(super) principal: Option<Installation>,
     options: SharedOptions,
-    clusters: Clusters,
+    pub(super) clusters: Clusters,
     /// Its exclusions and inclusions are those for the agent's cluster.
     pub(super) argocd: Option<ControlArgoCd>,
     /// The name of the agent's cluster Secret, if it has one yet.
@@ -98,14 +98,25 @@ impl<'a> Blueprint<'a> {
         mode: Mode,
         chart: Option<&str>,
     ) -> Result<Self, Failure> {
-        let principal = Installation::find(site, Part::Principal).await?;
-        let options = principal.as_ref().map(|found| SharedOptions::read(site, found)).unwrap_or_default();
-        let mut argocd = ControlArgoCd::read(site).await?;
         let secrets = match agent {
             Some(agent) => cluster_secrets(site, agent).await?,
             None => Vec::new(),
         };
-        let clusters = clusters_of(site, &secrets).await;
+        Self::with_secrets(site, agent, &secrets, mode, chart).await
+    }
+
+    /// Like [`Self::read`], with cluster Secrets that have been read already.
+    pub(super) async fn with_secrets(
+        site: &'a Site,
+        agent: Option<&AgentName>,
+        secrets: &[Secret],
+        mode: Mode,
+        chart: Option<&str>,
+    ) -> Result<Self, Failure> {
+        let principal = Installation::find(site, Part::Principal).await?;
+        let options = principal.as_ref().map(|found| SharedOptions::read(site, found)).unwrap_or_default();
+        let mut argocd = ControlArgoCd::read(site).await?;
+        let clusters = clusters_of(site, secrets).await;
         if let Some(argocd) = &mut argocd {
             let names = agent.map(|agent| clusters.names(agent)).unwrap_or_default();
             translate_resource_filters(argocd.configuration.cm_mut(), &names);
@@ -139,7 +150,7 @@ impl<'a> Blueprint<'a> {
             return application.namespace() == agent.as_str();
         }
         let destination = Application::of(application).spec().destination();
-        self.clusters.resolve(destination.json()) == Destination::Agent(agent.clone())
+        self.clusters.resolve_after_handovers(destination.json()) == Destination::Agent(agent.clone())
     }
 
     /// Returns the `given` choice of rendering, or else the one that the control plane has recorded.

@@ -21,6 +21,7 @@ use tiphys_principal::options::Settings;
 use tiphys_principal::routing::repositories::{RepositorySecret, patch_with_project, source_urls};
 use tiphys_principal::routing::{Clusters, Mapping, Rule};
 
+use super::blueprint::Blueprint;
 use crate::failure::Failure;
 use crate::operator::argocd::{self, REPO_SERVER};
 use crate::operator::installation::{Installation, Part};
@@ -60,18 +61,19 @@ const USUAL_VARIABLES: [&str; 9] = [
 ];
 
 /// Prints a warning for each thing that would keep the agent's cluster from getting the manifests that the control plane's
-/// Argo CD renders. `principal` is `None` if no installation of a principal was found. A failed lookup gives only a note.
+/// Argo CD renders. A failed lookup gives only a note.
 pub(super) async fn warn_of_gaps(
     site: &Site,
     agent: &AgentName,
     mode: Mode,
     rendering: Rendering,
-    principal: Option<&Installation>,
+    blueprint: &Blueprint<'_>,
 ) {
+    let principal = blueprint.principal.as_ref();
     let warnings = match (rendering, principal) {
         (Rendering::Cluster, _) => {
             let settings = principal.and_then(|principal| principal.principal_settings(site).ok());
-            gaps_of_cluster(site, agent, mode, settings.as_ref()).await
+            gaps_of_cluster(site, agent, mode, settings.as_ref(), &blueprint.clusters).await
         }
         (Rendering::ControlPlane, Some(principal)) => Vec::from_iter(gap_of_principal(site, principal).await),
         (Rendering::ControlPlane, None) => Vec::new(),
@@ -133,6 +135,7 @@ async fn gaps_of_cluster(
     agent: &AgentName,
     mode: Mode,
     settings: Option<&Settings>,
+    clusters: &Clusters,
 ) -> Vec<String> {
     let mut patterns = settings.iter().flat_map(|settings| &settings.repo_server.agents);
     if mode == Mode::Managed && patterns.any(|pattern| pattern.matches(agent.as_str())) {
@@ -148,7 +151,9 @@ async fn gaps_of_cluster(
     let repositories = ListParams::default().labels(&labels.unwrap_or_default());
     let secrets = kinds::api(&site.client, Kind::Repository, Some(&site.namespace));
     match list(&secrets, repositories).await {
-        Some(secrets) => warnings.extend(gap_in_credentials(site, agent, mode, settings, &secrets).await),
+        Some(secrets) => {
+            warnings.extend(gap_in_credentials(site, agent, mode, settings, clusters, &secrets).await)
+        }
         None => {
             notes.push("note: cannot list the repository Secrets, to find those that the cluster will lack");
         }
@@ -184,6 +189,7 @@ async fn gap_in_credentials(
     agent: &AgentName,
     mode: Mode,
     settings: Option<&Settings>,
+    clusters: &Clusters,
     secrets: &[Object],
 ) -> Option<String> {
     let secrets = secrets.iter().filter(|secret| secret.label(label::IGNORE_SYNC) != Some("true"));
@@ -203,7 +209,7 @@ async fn gap_in_credentials(
         allowed: Vec::new(),
         by_destination: settings.is_some_and(|settings| settings.sync.destination_based_mapping),
         ignores_destinations: false,
-        clusters: Clusters::default(),
+        clusters: clusters.clone(),
         used_urls: None,
         rendered: Vec::new(),
     };

@@ -8,6 +8,8 @@ use std::time::Duration;
 use clap::Args;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
+use kube::api::{Patch, PatchParams};
+use serde_json::json;
 use tiphys_admin::agent_registry::{self, Entry};
 use tiphys_admin::pause_log;
 use tiphys_core::process::clock;
@@ -17,10 +19,12 @@ use tiphys_model::argocd::label;
 use tiphys_rules::pause::{self, Depth};
 use tokio::time::Instant;
 
-use super::token;
+use super::{handover, token};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::agent_states::agents_if_known;
-use crate::operator::cluster_secrets::{clusters_of, find_cluster_secrets, not_registered};
+use crate::operator::cluster_secrets::{
+    clusters_of, find_cluster_secrets, not_registered, secret_of_candidate,
+};
 use crate::operator::scrape::Sample;
 use crate::operator::standby::check_role;
 use crate::operator::{ApiClient, Consent, DryRun, Site, blocklist, write};
@@ -57,6 +61,9 @@ pub(super) async fn run(site: &Site, options: Delete) -> Result<(), Failure> {
         output::say(&format!("warning: unused join tokens stay valid: {}", failure.what()));
         Vec::new()
     });
+    if let Some(secret) = secret_of_candidate(site, &name).await? {
+        return remove_candidate(site, &name, &secret, &tokens, dry_run).await;
+    }
     let secrets = own_secrets(site, &name).await?;
     if secrets.is_empty() && !is_in_registry(site, &name).await? {
         if tokens.is_empty() {
@@ -66,7 +73,7 @@ pub(super) async fn run(site: &Site, options: Delete) -> Result<(), Failure> {
         return token::delete(site, &tokens, dry_run).await;
     }
 
-    check_direct(site, &name, &secrets)?;
+    check_direct(site, &name, &secrets).await?;
     token::warn_of_declared(site, &name).await;
     if !force {
         check_role(site).await?;
@@ -128,18 +135,56 @@ async fn own_secrets(site: &Site, agent: &AgentName) -> Result<Vec<Secret>, Fail
     Ok(own)
 }
 
-/// Refuses to delete a Secret with which Argo CD reaches the cluster directly. The cluster's own credentials may exist
+/// Refuses to delete the Secret of a cluster that can still be handed back. The cluster's own credentials may exist
 /// nowhere else, so `--force` does not skip this check.
-fn check_direct(site: &Site, agent: &AgentName, secrets: &[Secret]) -> Result<(), Failure> {
-    let Some(direct) = secrets.iter().find(|secret| cluster_secret::is_direct(secret, agent)) else {
-        return Ok(());
-    };
-    let name = direct.name_any();
-    let namespace = &site.namespace;
-    let label = label::AGENT_NAME;
-    Err(Failure::new(format!("Secret {name} is Argo CD's own way to the cluster of agent {agent}, so it stays")).remedy(format!(
-        "uninstall the agent, and take the cluster from it: kubectl --namespace {namespace} label secret {name} {label}-"
+async fn check_direct(site: &Site, agent: &AgentName, secrets: &[Secret]) -> Result<(), Failure> {
+    let mut holder = secrets.iter().find(|secret| cluster_secret::is_direct(secret, agent)).cloned();
+    if holder.is_none() && secrets.iter().any(|secret| handover::check_movable(secret).is_ok()) {
+        holder = handover::saved_credentials(site, agent).await?;
+    }
+    let Some(holder) = holder.as_ref().map(Secret::name_any) else { return Ok(()) };
+    Err(Failure::new(format!("Secret {holder} has Argo CD's own credentials for the cluster of agent {agent}, so the agent stays")).remedy(format!(
+        "to keep the cluster in Argo CD, first run `tiphys agent handback {agent}`; to remove it, `tiphys agent drop-credentials {agent}`"
     )))
+}
+
+/// Removes a candidate, and leaves its cluster to the control plane's own controller. Nothing is lost, so nobody is asked.
+async fn remove_candidate(
+    site: &Site,
+    agent: &AgentName,
+    secret: &Secret,
+    tokens: &[String],
+    dry_run: DryRun,
+) -> Result<(), Failure> {
+    if cluster_secret::is_skipped(secret) {
+        return Err(Failure::new(format!("no controller would deploy to the cluster of {agent}"))
+            .remedy(format!("run `tiphys agent handback {agent}` first")));
+    }
+    check_role(site).await?;
+    if !tokens.is_empty() {
+        token::delete(site, tokens, dry_run).await?;
+    }
+    for entry in blocklist::of_agent(agent) {
+        blocklist::add(&entry, "the agent was deleted", site, dry_run).await?;
+    }
+    let name = secret.name_any();
+    if dry_run.dry_run {
+        return output::finish(&format!("would remove the candidate from Secret {name}"));
+    }
+    let patch = Patch::Merge(
+        json!({"metadata": {"labels": {label::CANDIDATE_AGENT: null, label::AGENT_NAME: null}}}),
+    );
+    let patched = site.api::<Secret>().patch_metadata(&name, &PatchParams::default(), &patch).await;
+    patched.or_fail(format!("cannot remove the candidate from Secret {name}"))?;
+    if is_in_registry(site, agent).await? {
+        agent_registry::update(&site.api(), agent, Entry::free_name)
+            .await
+            .or_fail(format!("cannot free the name {agent}"))?;
+    }
+    handover::delete_saved(site, agent).await?;
+    output::finish(&format!(
+        "removed the candidate from Secret {name}; the control plane goes on deploying to the cluster, from which you can uninstall the agent"
+    ))
 }
 
 /// Returns true if the registry knows an agent, and nobody has deleted it yet.

@@ -33,7 +33,7 @@ pub(super) async fn own_secret(site: &Site, name: &AgentName) -> Result<Option<S
         if (belongs_to_agent || has_name) && cluster_secret::is_direct(&secret, name) {
             let what = format!("Argo CD reaches the cluster {name} directly, with Secret {found}");
             return Err(Failure::new(what)
-                .remedy("keep that Secret, and follow \"Move existing clusters\" in the manual; or choose another name"));
+                .remedy(format!("to move it, run `tiphys agent add {name}` and `tiphys agent handover {name}`; or choose another name")));
         }
         if belongs_to_agent {
             own = Some(found);

@@ -92,7 +92,7 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Upgrade) -> Res
         if blueprint.secret.is_none() {
             return Err(not_registered(site, &agent));
         }
-        warn_of_gaps(site, &agent, mode, chosen, blueprint.principal.as_ref()).await;
+        warn_of_gaps(site, &agent, mode, chosen, &blueprint).await;
         if chosen == Rendering::ControlPlane {
             warn_of_apps_of_apps(site, &agent, &blueprint).await;
         }

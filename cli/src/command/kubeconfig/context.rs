@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::Secret;
 use serde_json::{Map, Value, json};
 use tiphys_core::process::options::{Problem, Problems};
 use tiphys_core::security::pki::Certificate;
+use tiphys_kube::cluster_secret::Cluster;
 use tiphys_model::AgentName;
 
 use crate::earlier_releases;
@@ -65,10 +66,10 @@ impl Context {
         };
 
         let server = match overrides.server.as_deref() {
-            Some(server) => server,
+            Some(server) => server.to_owned(),
             None => {
-                let server = text("server").ok_or_else(|| problem("has no server"))?;
-                server.split(['?', '#']).next().unwrap_or_default()
+                let cluster = Cluster::read(secret).map_err(|what| problem(&what.to_string()))?;
+                cluster.resource_proxy_url().split(['?', '#']).next().unwrap_or_default().to_owned()
             }
         };
         let mut server = server.trim_end_matches('/').to_owned();

@@ -161,7 +161,7 @@ fn reasons_for_deploying(agent: &AgentRow) -> String {
         let cause = if agent.state == AgentState::Dormant {
             "its agent has not stopped all of Argo CD"
         } else {
-            "Applications outside its agent's --label-selector, if there are any"
+            "Applications outside its agent's --label-selector, if there are any, or all if the agent is only a candidate"
         };
         reasons.push(format!("may deploy: {cause}"));
     }

@@ -7,10 +7,9 @@ use kube::ResourceExt as _;
 use tiphys_core::process::options::duration;
 use tiphys_core::security::pki::{Certificate, Purpose, Usage, VerifyError, verify_chain};
 use tiphys_core::security::token;
-use tiphys_kube::cluster_secret::{Cluster, InvalidSecret, awaits_credentials};
+use tiphys_kube::cluster_secret::{Cluster, InvalidSecret, awaits_credentials, candidate, is_skipped};
 use tiphys_model::AgentName;
 use tiphys_model::argocd::annotation::SKIP_RECONCILE;
-use tiphys_model::argocd::is_true;
 use tiphys_model::argocd::label::{
     AGENT_NAME, DISCONNECT_GRACE_PERIOD, QUEUE_SYNCS_FOR, RENEW_EXPIRED_FOR, SECRET_TYPE,
 };
@@ -37,6 +36,10 @@ pub(super) fn check(findings: &mut Findings<'_>, control: &ControlPlane, ca: Opt
     let proxy = proxy.and_then(|name| control.facts.secret_entry(name, &["tls.crt"]));
     let mut secrets_by_agent: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (name, secret, agent) in control.cluster_secrets() {
+        if let Some(candidate) = candidate(secret) {
+            check_candidate(findings, name, secret, &candidate);
+            continue;
+        }
         if let Some(agent) = check_agent_label(findings, name, secret, agent) {
             secrets_by_agent.entry(agent).or_default().push(name);
             check_secret(findings, name, secret, agent, Certificates { ca, proxy });
@@ -60,6 +63,18 @@ pub(super) fn check(findings: &mut Findings<'_>, control: &ControlPlane, ca: Opt
         if secret.labels().contains_key(AGENT_NAME) {
             check_durations(findings, name, secret);
         }
+    }
+}
+
+/// Reports a move that has stopped between the two controllers. Otherwise a candidate's cluster belongs to Argo CD alone.
+fn check_candidate(findings: &mut Findings<'_>, name: &str, secret: &Secret, agent: &AgentName) {
+    if is_skipped(secret) {
+        let namespace = &findings.facts.namespace;
+        findings.error(
+            Check::ClusterReconciled,
+            format!("cluster Secret {namespace}/{name} has {SKIP_RECONCILE}, and agent {agent} is only a candidate: no controller deploys"),
+            format!("`agent handover {agent}` or `agent handback {agent}`"),
+        );
     }
 }
 
@@ -174,7 +189,7 @@ fn check_secret(
         }
     };
 
-    if secret.annotations().get(SKIP_RECONCILE).is_none_or(|value| !is_true(value)) {
+    if !is_skipped(secret) {
         findings.warn(
             Check::ClusterReconciled,
             format!("{at} lacks the annotation {SKIP_RECONCILE}: \"true\", so an application controller at the control plane would manage the cluster"),
@@ -185,10 +200,7 @@ fn check_secret(
         findings.warn(
             Check::ClusterDirect,
             format!("{at} has the URL and the credentials of the cluster itself: Argo CD's server does not use the agent"),
-            format!(
-                "name the cluster instead of its URL in Applications and AppProjects, then `agent reconfigure {agent} \
-                 --resource-proxy-server HOST:PORT --reissue-client-cert`"
-            ),
+            format!("`agent handover {agent}`, which keeps the URL"),
         );
         return;
     }
@@ -214,7 +226,7 @@ fn remedy_without_config(secret: &Secret, agent: &str) -> String {
     }
     format!(
         "the principal adds it only if the Secret's label and server are for the same agent. The label says {agent}, \
-         which needs agentName={agent} in the server; correct the Secret where it is declared"
+         which needs agentName={agent} in the server, or the annotation {SKIP_RECONCILE} for a cluster that keeps its URL; correct the Secret where it is declared"
     )
 }
 

@@ -8,17 +8,13 @@ use tiphys_model::argocd::annotation::SKIP_RECONCILE;
 use tiphys_model::argocd::{self, Application, DUPLICATE_CONTROLLER, IN_CLUSTER, IN_CLUSTER_SERVER};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::pattern::NamePattern;
-use tiphys_model::versions::MinorVersion;
 use tiphys_model::{Kind, Object};
 use tiphys_principal::routing::{Destination, Rule};
 
 use super::check::Check;
 use super::finding::{Affected, Findings};
 use super::snapshot::{ControlPlane, Facts, NAMESPACES, is_cluster};
-use crate::operator::argocd::CONTROLLER;
-
-/// The first version of Argo CD that obeys `skip-reconcile` on a cluster Secret.
-const SKIPS_CLUSTERS_SINCE: MinorVersion = MinorVersion { major: 3, minor: 4 };
+use crate::operator::argocd::{CONTROLLER, SKIPS_CLUSTERS_SINCE};
 
 /// The reason why the control plane's controller handles an Application of an agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -180,7 +180,7 @@ fn check_secrets(
 fn check_registration(findings: &mut Findings<'_>, name: &AgentName, control: &ControlPlane) {
     if control.facts.secrets.is_some() && !control.agents().contains(name) {
         let what = format!("Argo CD at the control plane has no cluster Secret for agent {name}");
-        findings.warn(Check::AgentUnknown, what, format!("`agent create {name}`; if Argo CD manages the cluster directly, label its Secret instead: see the manual's page Move existing clusters"));
+        findings.warn(Check::AgentUnknown, what, format!("`agent create {name}`; if Argo CD manages the cluster directly, `agent add {name} --cluster CLUSTER` instead"));
     }
     if control.facts.lacks_namespace(name.as_str())
         && !control.options.by_destination

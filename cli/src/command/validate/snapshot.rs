@@ -9,6 +9,7 @@ use tiphys_admin::agent_registry;
 use tiphys_agent::options::Settings;
 use tiphys_core::process::options::{Problem, Setting};
 use tiphys_kube::client::Access;
+use tiphys_kube::cluster_secret;
 use tiphys_kube::credentials::{first_filled, pem_bundle};
 use tiphys_kube::pod_status::NotRunning;
 use tiphys_model::argocd::label;
@@ -301,10 +302,13 @@ impl ControlPlane {
         })
     }
 
-    /// Returns the agents that a cluster Secret names in its label, without machines. The set is also empty if the user may not
+    /// Returns the agents that a cluster Secret names in a label, with candidates and without machines. The set is also empty if the user may not
     /// list Secrets.
     pub(super) fn agents(&self) -> BTreeSet<AgentName> {
-        self.cluster_secrets().filter_map(|(_, _, agent)| AgentName::new(agent?).ok()).collect()
+        let named = |(_, secret, agent): (_, _, Option<&str>)| {
+            cluster_secret::candidate(secret).or_else(|| AgentName::new(agent?).ok())
+        };
+        self.cluster_secrets().filter_map(named).collect()
     }
 }
 

@@ -94,6 +94,7 @@ fn row_of(agent: AgentSummary, now: Timestamp) -> Row {
         principal: agent.principal,
         cluster_problem: agent.cluster_problem,
         stall: agent.stall,
+        is_candidate: agent.is_candidate,
         argocd_namespace: session.argocd_namespace,
         argocd_in_chart: session.argocd_in_chart,
         argocd_problems: session.argocd_problems,

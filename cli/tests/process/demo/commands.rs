@@ -92,6 +92,10 @@ const AT_FIRST_SITE: Lines = &[
     ("tiphys agent add edge-8 --ttl 7d", "join.token="),
     ("tiphys agent values --install-argocd false", "agent.mode: managed"),
     ("tiphys agent upgrade cluster-1 --agent-context cluster-1", "helm upgrade"),
+    ("! tiphys agent add edge-7 --cluster production", "it manages these directly: none"),
+    ("! tiphys agent handover cluster-1", "has the URL of the resource proxy"),
+    ("! tiphys agent handback --selector env=prod", "no cluster with an agent and its own URL"),
+    ("! tiphys agent drop-credentials cluster-1 --yes", "has the URL of the resource proxy"),
     ("tiphys agent create edge-9", "created Secret argocd/cluster-edge-9"),
     ("tiphys agent list --output wide", "connected"),
     ("tiphys agent list --output json", r#""agent": ""#),
@@ -406,9 +410,10 @@ fn every_command_of_the_help_has_a_line_that_works() {
         lines.any(|(line, _)| format!("{line} ").contains(&format!("tiphys {command} ")))
     };
     // One needs root and systemd on another machine, the other a refused cluster. `machines.rs` and `deletions.rs` test them.
-    all.retain(|command| {
-        !is_tried(command) && !["machine install", "agent approve"].contains(&command.as_str())
-    });
+    let mut elsewhere = vec!["machine install", "agent approve"];
+    // These need an application controller at the control plane. `make direct-clusters` tests them.
+    elsewhere.extend(["agent handover", "agent handback", "agent drop-credentials"]);
+    all.retain(|command| !is_tried(command) && !elsewhere.contains(&command.as_str()));
     assert!(all.is_empty(), "add {all:?} to AT_FIRST_SITE, and to the demo what they need");
 }
 

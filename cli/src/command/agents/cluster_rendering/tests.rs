@@ -34,7 +34,9 @@ async fn add_project(site: &Site, name: &str, cluster: &str) {
 }
 
 async fn gaps(site: &Site, mode: Mode) -> String {
-    gaps_of_cluster(site, &AgentName::new("edge-1").unwrap(), mode, None).await.join("\n")
+    gaps_of_cluster(site, &AgentName::new("edge-1").unwrap(), mode, None, &Clusters::default())
+        .await
+        .join("\n")
 }
 
 #[tokio::test]
