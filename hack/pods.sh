@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Follows a guide of the manual with the charts and Argo CD in real pods, and goes on as an operator would.
 #
-#   hack/pods.sh first-cluster|direct-clusters|gitops|upgrades|cert-manager|same-as-direct|footprint
+#   hack/pods.sh first-cluster|direct-clusters|handover|gitops|upgrades|cert-manager|same-as-direct|footprint
 #
 # KUBECONFIG has two empty clusters, cluster-0 and cluster-1, whose nodes have the images of hack/images.sh and can be reached from
 # here and from each other. PATH has tiphys. ARGOCD_MANIFESTS is the output of hack/argocd-manifests.sh. The task of the same name in
-# the Makefile provides all that, and cluster-2 for same-as-direct.
+# the Makefile provides all that, and cluster-2 for handover and same-as-direct.
 set -euo pipefail
-guide=${1:?name a guide: first-cluster, direct-clusters, gitops, upgrades, cert-manager, same-as-direct or footprint}
+guide=${1:?name a guide: first-cluster, direct-clusters, handover, gitops, upgrades, cert-manager, same-as-direct or footprint}
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source hack/tools.sh
 
@@ -128,11 +128,13 @@ is_deployed() { # MESSAGE NAMESPACE...
 
 # Makes a cluster one that Argo CD manages directly, and sets `server` to its URL.
 manage_directly() { # FUNCTION that runs kubectl there, SECRET, NAME
+  local token
   $1 --namespace kube-system create serviceaccount argocd-manager
+  token=$($1 --namespace kube-system create token argocd-manager --duration 24h)
   $1 create clusterrolebinding argocd-manager --clusterrole cluster-admin --serviceaccount kube-system:argocd-manager
   server=$($1 --namespace default get endpointslice kubernetes --output 'jsonpath=https://{.endpoints[0].addresses[0]}:{.ports[0].port}')
   hub create secret generic "$2" --from-literal "name=$3" --from-literal "server=$server" --from-literal "config=$(
-    $1 config view --flatten --minify --output json | jq --arg token "$($1 --namespace kube-system create token argocd-manager)" \
+    $1 config view --flatten --minify --output json | jq --arg token "$token" \
       '{bearerToken: $token, tlsClientConfig: {caData: .clusters[0].cluster."certificate-authority-data"}}'
   )"
   hub label secret "$2" argocd.argoproj.io/secret-type=cluster

@@ -1,5 +1,6 @@
 # shellcheck shell=bash disable=SC2154  # hack/pods.sh sets the variables.
 # Part of hack/pods/same-as-direct.sh: a control plane whose Argo CD is not the stock one, and Applications that depend on that.
+# hack/pods/handover-gaps.sh uses its private repositories and its plugin.
 
 private=http://$principal:8600
 applications=(private dependency plugin custom rewritten other-namespace cluster-wide)
@@ -17,6 +18,45 @@ serve_privately() {
   helm repo index "$www/charts"
   tar --create --directory "$scratch" www |
     hub --namespace default exec -i git -- sh -c 'tar x -C /tmp && httpd -p 8600 -h /tmp/www -c /tmp/www/httpd.conf >/dev/null 2>&1'
+}
+
+# Gives the control plane's repo-server the plugin greeter, which renders a directory's template.txt.
+add_plugin() { # IMAGE [LINE of the plugin's spec]
+  hub apply --filename - <<YAML
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: greeter}
+data:
+  plugin.yaml: |
+    apiVersion: argoproj.io/v1alpha1
+    kind: ConfigManagementPlugin
+    metadata: {name: greeter}
+    spec:
+      generate: {command: [sed, s/GREETING/hello/, template.txt]}
+      ${2-}
+YAML
+  hub patch deployment argocd-repo-server --patch-file /dev/stdin <<YAML
+spec:
+  template:
+    spec:
+      containers:
+        - name: greeter
+          image: $1
+          command: [/var/run/argocd/argocd-cmp-server]
+          volumeMounts:
+            - {name: var-files, mountPath: /var/run/argocd}
+            - {name: plugins, mountPath: /home/argocd/cmp-server/plugins}
+            - {name: greeter, mountPath: /home/argocd/cmp-server/config}
+      volumes: [{name: greeter, configMap: {name: greeter}}]
+YAML
+}
+
+# Gives the cluster the same plugin, as a value of the agent's chart.
+copy_plugin() {
+  hub get configmap greeter --output json | jq '{apiVersion, kind, metadata: {name: "greeter"}, data}' | edge create --filename -
+  hub get deployment argocd-repo-server --output json | jq '.spec.template.spec | {argocd: {repoServer: {
+    sidecars: [.containers[] | select(.name == "greeter")], volumes: [.volumes[] | select(.name == "greeter")]}}}' >"$scratch/plugin.json"
+  paste_commands "$(tiphys agent upgrade edge-1) --values $scratch/plugin.json"
 }
 
 install_customized_argocd() {
@@ -42,32 +82,8 @@ apiVersion: v1
 kind: Secret
 metadata: {name: private-charts, labels: {argocd.argoproj.io/secret-type: repository}}
 stringData: {type: helm, name: private, url: "$private/charts", username: git, password: secret}
----
-apiVersion: v1
-kind: ConfigMap
-metadata: {name: greeter}
-data:
-  plugin.yaml: |
-    apiVersion: argoproj.io/v1alpha1
-    kind: ConfigManagementPlugin
-    metadata: {name: greeter}
-    spec:
-      generate: {command: [sed, s/GREETING/hello/, template.txt]}
 YAML
-  hub patch deployment argocd-repo-server --patch-file /dev/stdin <<YAML
-spec:
-  template:
-    spec:
-      containers:
-        - name: greeter
-          image: $image
-          command: [/var/run/argocd/argocd-cmp-server]
-          volumeMounts:
-            - {name: var-files, mountPath: /var/run/argocd}
-            - {name: plugins, mountPath: /home/argocd/cmp-server/plugins}
-            - {name: greeter, mountPath: /home/argocd/cmp-server/config}
-      volumes: [{name: greeter, configMap: {name: greeter}}]
-YAML
+  add_plugin "$image"
   hub rollout restart statefulset argocd-application-controller
   hub rollout status deployments,statefulsets --timeout 5m
 }

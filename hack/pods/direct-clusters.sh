@@ -1,50 +1,91 @@
 # shellcheck shell=bash disable=SC2154  # hack/pods.sh sets the variables.
-# Part of hack/pods.sh: an Argo CD that manages a cluster directly hands it to an agent, and no workload is replaced.
+# Part of hack/pods.sh: an Argo CD that manages a cluster directly hands it to an agent, takes it back, and hands it over for good.
+# No workload is touched, and nothing that people have written changes. hack/pods/handover.sh adds size and faults.
 
-workloads() {
-  edge get deployments,configmaps --all-namespaces --field-selector metadata.name=guestbook \
-    --output 'jsonpath={range .items[*]}{.metadata.uid}{.metadata.deletionTimestamp}{"\n"}{end}'
+source hack/pods/direct-fixture.sh
+source hack/pods/move-probes.sh
+source hack/pods/argocd-views.sh
+
+reaches_api_server() { hub exec deployment/argocd-server -- nc -w 3 10.99.0.1 "${server##*:}" -e true; }
+
+close_api_server() {
+  has_own_network || { echo "pods.sh: SKIPPED: only the nodes of hack/kube.sh can be shut out of an API server" >&2 && return; }
+  reaches_api_server
+  # The control plane's pods arrive with the address of their node.
+  iptables --append INPUT --source "$principal" --protocol tcp --dport "${server##*:}" --jump REJECT --reject-with tcp-reset
+  is_refused 'terminated with exit code' reaches_api_server
 }
 
-follow first-cluster 'Before'
-eventually hub get appproject default
-manage_directly edge "$secret" production
-hub label secret "$secret" env=production
+move_by_the_guide() {
+  follow direct-clusters '2\.'
+  is_handed_over
+  deploys_a_commit edge
+  nothing_has_changed
 
-step "an Application by the cluster's URL and one from an ApplicationSet; both prune, and delete their workloads with them"
-spec='"project": "default", "source": {"repoURL": "'$repository'", "path": "guestbook"},
-  "syncPolicy": {"automated": {"prune": true, "selfHeal": true}, "syncOptions": ["CreateNamespace=true"]}'
-hub rollout status deployment argocd-repo-server --timeout 3m
-hub apply --filename - <<JSON
-{"apiVersion": "argoproj.io/v1alpha1", "kind": "Application",
- "metadata": {"name": "single", "finalizers": ["resources-finalizer.argocd.argoproj.io"]},
- "spec": {$spec, "destination": {"server": "$server", "namespace": "single"}}}
-{"apiVersion": "argoproj.io/v1alpha1", "kind": "ApplicationSet", "metadata": {"name": "set"},
- "spec": {"generators": [{"clusters": {"selector": {"matchLabels": {"env": "production"}}}}],
-  "template": {"metadata": {"name": "set-{{name}}"}, "spec": {$spec, "destination": {"server": "{{server}}", "namespace": "set"}}}}}
-JSON
-eventually is_deployed first single set
-eventually hub wait applications --all --for 'jsonpath={.status.operationState.phase}=Succeeded' --timeout 0
-workloads >"$scratch/before"
-[ "$(wc -l <"$scratch/before")" -eq 4 ]
+  follow direct-clusters 'Go back'
+  is_direct
+  deploys_a_commit hub
+  nothing_has_changed
 
+  follow direct-clusters '2\.'
+  is_handed_over
+  follow direct-clusters '3\.'
+  says NotFound hub get secret tiphys-direct-edge-1
+  says NotFound edge --namespace kube-system get serviceaccount argocd-manager
+  is_refused 'credentials' tiphys agent handback edge-1
+  is_handed_over
+
+  step "with the API server closed to the control plane, commits arrive and Argo CD's UI works"
+  close_api_server
+  # The role that `agent add` chooses opens no terminals.
+  paste_commands "$(tiphys agent upgrade edge-1) --set resourceProxy.role=all,updateStrategy.minReadySeconds=0" >/dev/null
+  edge rollout status deployment argocd-agent-agent --timeout 2m
+  deploys_a_commit edge
+  shows_all_views
+  opens_a_terminal
+  eventually says '^0 errors' tiphys validate agent
+}
+
+# These versions cannot skip a cluster, so the control plane's controller has to stop altogether.
+move_without_controller() {
+  step "Argo CD $ARGOCD_VERSION: the command refuses until the controller has stopped"
+  is_refused '3\.4' tiphys agent handover edge-1
+  is_direct
+  tiphys agent handover edge-1 --dry-run
+  hub scale statefulset argocd-application-controller --replicas 0
+  hub wait --for delete pod/argocd-application-controller-0 --timeout 5m
+  tiphys agent handover edge-1
+  is_handed_over
+  deploys_a_commit edge
+}
+
+step "an Argo CD that manages the cluster directly"
+install_argocd
+deploy_applications
 follow first-cluster '[12]\.'
-follow direct-clusters '[0-9]'
-edge delete clusterrolebinding argocd-manager
-commit second
-hub annotate applications --all argocd.argoproj.io/refresh=normal
-eventually is_deployed second single set
-eventually hub wait applications --all --for "jsonpath={.status.sync.revision}=$(git -C "$scratch/git" rev-parse HEAD)" --timeout 0
-workloads | diff "$scratch/before" -
+log_in
+remember
+
+follow direct-clusters '1\.'
+watch_for_two_controllers
+eventually says '^edge-1 +(connected|candidate)' tiphys status
+step "beside a candidate, the control plane goes on deploying"
+deploys_a_commit hub
+is_direct
+nothing_has_changed
+
+if [[ $ARGOCD_VERSION == 3.[23].* ]]; then move_without_controller; else move_by_the_guide; fi
+nothing_has_changed
+never_two_controllers
 
 step "the principal may repair a cluster Secret of any name"
 hub annotate secret "$secret" argocd.argoproj.io/skip-reconcile-
-eventually says skip-reconcile hub get secret "$secret" --output 'jsonpath={.metadata.annotations}'
+eventually says skipped secret_state
 
 step "the cluster goes on alone, whatever is deleted at the control plane"
 tiphys agent delete edge-1 --yes
 hub delete applicationsets,applications --all --wait=false
-commit third
-edge annotate applications --all argocd.argoproj.io/refresh=normal
-eventually is_deployed third single set
-workloads | diff "$scratch/before" -
+commit last
+edge annotate applications --all --overwrite argocd.argoproj.io/refresh=normal
+eventually is_deployed last single set
+workloads_are_untouched

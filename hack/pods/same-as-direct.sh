@@ -103,10 +103,7 @@ for name in private dependency; do
     jq -er '.status.conditions[] | select(.type == "MissingCredentialsWarning").message | split("`")[1]')
   paste_commands "$remedy --context cluster-0"
 done
-hub get configmap greeter --output json | jq '{apiVersion, kind, metadata: {name: "greeter"}, data}' | edge create --filename -
-hub get deployment argocd-repo-server --output json | jq '.spec.template.spec | {argocd: {repoServer: {
-  sidecars: [.containers[] | select(.name == "greeter")], volumes: [.volumes[] | select(.name == "greeter")]}}}' >"$scratch/plugin.json"
-paste_commands "$(tiphys agent upgrade edge-1) --values $scratch/plugin.json"
+copy_plugin
 compare_again
 for name in "${applications[@]}"; do eventually is_same "$name"; done
 eventually has_no_differences edge-1
