@@ -134,7 +134,8 @@ impl Synchronisation {
         let replaced = Arc::new(ReplacedObjects::new(outbound.clone()));
         let describer = Arc::new(ClusterDescriber::new(outbound.clone(), client.clone()));
         let other_namespaces = Arc::new(OtherNamespaces::new(outbound.clone(), client));
-        let candidate = Arc::new(Candidate::new(outbound.clone(), redis.map(Redis::new)));
+        let candidate =
+            Arc::new(Candidate::new(outbound.clone(), redis.map(Redis::new), !context.serves_manifests()));
         let topic = SyncTopic {
             candidate: candidate.clone(),
             outbound: outbound.clone(),

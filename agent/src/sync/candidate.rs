@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 use tiphys_kube::informer::Store;
-use tiphys_model::argocd::Application;
+use tiphys_model::argocd::{Application, annotation};
 use tiphys_model::candidate::{Answer, Candidacy, ManifestDigests, Request};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::timing::AGENT_RESPONSE_TIMEOUT;
@@ -44,6 +44,8 @@ pub(super) struct Candidate {
     outbound: Arc<Outbound>,
     /// The Redis of this cluster's Argo CD, or `None` if the agent has none.
     redis: Option<Redis>,
+    /// True if this cluster renders its manifests, and false if the control plane does.
+    renders: bool,
     is_candidate: AtomicBool,
     /// The previews that this process has created and not finished.
     previews: Mutex<BTreeMap<ResourceKey, OpenPreview>>,
@@ -109,10 +111,11 @@ impl Topic for Candidate {
 }
 
 impl Candidate {
-    pub(super) fn new(outbound: Arc<Outbound>, redis: Option<Redis>) -> Self {
+    pub(super) fn new(outbound: Arc<Outbound>, redis: Option<Redis>, renders: bool) -> Self {
         Self {
             outbound,
             redis,
+            renders,
             is_candidate: AtomicBool::new(false),
             previews: Mutex::default(),
             needs_removal: Notify::new(),
@@ -138,12 +141,16 @@ impl Candidate {
             tracing::info!("{who} is responsible for this cluster");
         }
         if is_candidate {
-            // Without a desired state, a removed copy is not created again.
-            self.outbound.reconciler.mirror.lock().remove_matching(|key, _| key.kind == Kind::Application);
+            self.forget_copies();
         } else {
             self.previews.lock().clear();
         }
         self.needs_removal.notify_one();
+    }
+
+    /// Forgets the desired states of all Applications, so that a removed copy is not created again.
+    fn forget_copies(&self) {
+        self.outbound.reconciler.mirror.lock().remove_matching(|key, _| key.kind == Kind::Application);
     }
 
     /// Returns true for a preview, and for the copy of a candidate.
@@ -156,12 +163,8 @@ impl Candidate {
         loop {
             self.needs_removal.notified().await;
             if self.is_candidate() {
-                // Without a desired state, a copy is not created again.
-                self.outbound
-                    .reconciler
-                    .mirror
-                    .lock()
-                    .remove_matching(|key, _| key.kind == Kind::Application);
+                // An Application that was on its way may have been accepted since.
+                self.forget_copies();
             }
             let mut left = self.applications().all();
             left.retain(|application| self.is_temporary(application));
@@ -230,7 +233,11 @@ impl Candidate {
             false,
             &self.outbound.settings(),
         );
-        self.open_preview(&key, preview::of_copy(copy)).await?;
+        let mut wanted = preview::of_copy(copy);
+        // Argo CD's cache can have manifests from before a plugin was added. At the control plane, rendering anew could change
+        // what its own controller deploys, as for a chart that generates a password.
+        wanted.annotate(annotation::REFRESH, if self.renders { "hard" } else { "normal" });
+        self.open_preview(&key, wanted).await?;
 
         let deadline = Instant::now() + COMPARISON_TIMEOUT;
         while Instant::now() < deadline {

@@ -56,9 +56,15 @@ pub fn agent(secret: &Secret) -> Option<AgentName> {
     }
 }
 
-/// Returns the agent that is to take over a cluster which Argo CD manages directly.
+/// Returns the agent that is to take over a cluster which Argo CD manages directly. The label counts only on a cluster that has
+/// a URL of its own, because no other can be managed directly.
 pub fn candidate(secret: &Secret) -> Option<AgentName> {
-    AgentName::new(secret.labels().get(label::CANDIDATE_AGENT)?.as_str()).ok()
+    let name = secret.labels().get(label::CANDIDATE_AGENT)?;
+    AgentName::new(name.as_str()).ok().filter(|_| entry(secret, "server").is_some_and(can_keep_url))
+}
+
+pub fn agent_or_candidate(secret: &Secret) -> Option<AgentName> {
+    candidate(secret).or_else(|| agent(secret))
 }
 
 /// Returns true if the control plane's application controller is told to leave the cluster alone.
@@ -233,6 +239,14 @@ impl Cluster {
         self.config.get(PROXY_URL)?.as_str().filter(|url| agent_in_url(url).is_some())
     }
 
+    /// Returns false if the `config` says at most how to verify the server.
+    pub fn has_credentials(&self) -> bool {
+        let fields = [TOKEN, "username", "awsAuthConfig", "execProviderConfig"];
+        let is_set =
+            |field: &&str| self.config.get(*field).is_some_and(|value| !value.is_null() && value != "");
+        fields.iter().any(is_set) || self.tls_part("keyData").is_some()
+    }
+
     pub fn has_kept_url(&self) -> bool {
         self.proxy_url().is_some()
     }
@@ -348,6 +362,10 @@ pub fn keep_url_of(existing: &Secret, made: &mut Secret) {
 /// Returns true if the principal created this cluster Secret when the agent connected, and so may update it. A label says
 /// so. If the label is missing, a token for the resource proxy is taken as the sign.
 pub fn is_self_registered(secret: &Secret) -> bool {
+    // Users have given it the cluster's own URL and credentials since.
+    if candidate(secret).is_some() {
+        return false;
+    }
     match secret.metadata.labels.as_ref().and_then(|labels| labels.get(label::SELF_REGISTERED)) {
         Some(value) => value == "true",
         None => {

@@ -23,7 +23,7 @@ pub mod reason {
     pub const SETTINGS_HELD: &str = "SettingsHeld";
     /// Another owner of a ConfigMap keeps reverting the entries of the control plane.
     pub const MERGE_REVERTED: &str = "MergeReverted";
-    /// The control plane's application controller skips a cluster whose agent is still a candidate.
+    /// The control plane's application controller skips a cluster whose agent is still a candidate, or a tool has undone a move.
     pub const HANDOVER_UNFINISHED: &str = "HandoverUnfinished";
     /// Only one of the control plane and the agent is set to render at the control plane.
     pub const RENDERING_DIFFERS: &str = "RenderingDiffers";

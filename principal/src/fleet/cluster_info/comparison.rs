@@ -73,6 +73,10 @@ impl ArgoCdComparison {
                 expected.configuration.cm_mut().retain(|key, _| !is_sent(key));
                 cluster.configuration.cm_mut().retain(|key, _| !is_sent(key));
             }
+            // Before a handover, users must also learn of the differences that the cluster is set to keep.
+            if self.mapping.clusters.is_candidate(&agent.name) {
+                cluster.configuration.compare_kept_settings();
+            }
             let rendering =
                 if agent.has(Feature::Manifests) { Rendering::ControlPlane } else { Rendering::Cluster };
             let scope = Scope { rendering, by_destination: self.mapping.by_destination };

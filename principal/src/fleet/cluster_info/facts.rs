@@ -240,7 +240,9 @@ impl ClusterSecrets {
             return Ok(Update::NotNeeded);
         };
         let present = ManagedMetadata::of(&secret.metadata);
-        let is_direct = cluster_secret::is_direct(&secret, agent);
+        // After a handover, the controller has to skip the cluster even if a tool has put the old credentials back.
+        let is_direct =
+            cluster_secret::is_direct(&secret, agent) && !self.registry.clusters().was_direct(agent);
         let route = if is_direct { Route::Direct } else { Route::ResourceProxy };
         let desired = present.desired(agent, route, self.reported_by(agent));
         if desired == present {

@@ -39,17 +39,32 @@ impl Clusters {
         }
     }
 
-    /// Returns a problem if neither the agent nor the control plane's application controller is responsible for the cluster.
+    /// Returns a problem if neither the agent nor the control plane's application controller is responsible for the cluster, or if
+    /// a tool has undone the move.
     pub(crate) fn unfinished_handover(&self, agent: &AgentName) -> Option<ArgoCdProblem> {
-        let secret = self.secret(agent).filter(|secret| secret.is_of_candidate() && secret.is_skipped)?;
+        let secret = self.secret(agent).filter(|secret| secret.is_of_candidate())?;
+        let what = match (secret.is_skipped, secret.has_candidate) {
+            (true, _) => {
+                "no controller deploys, because the control plane's skips the cluster and the agent is only a candidate"
+            }
+            (false, false) => {
+                "the cluster Secret has lost the agent's name, so the control plane's controller is responsible, and a disconnected \
+                 agent may deploy, too"
+            }
+            (false, true) => return None,
+        };
         Some(ArgoCdProblem {
             reason: reason::HANDOVER_UNFINISHED.to_owned(),
             name: secret.key.secret.clone(),
             message: format!(
-                "no controller deploys, because the control plane's skips the cluster and the agent is only a candidate: run \
-                 `tiphys agent handover {agent}` or `tiphys agent handback {agent}`"
+                "{what}: run `tiphys agent handover {agent}` or `tiphys agent handback {agent}`"
             ),
             ..ArgoCdProblem::default()
         })
+    }
+
+    /// Returns true if the agent is or has been a candidate for its cluster.
+    pub(crate) fn was_direct(&self, agent: &AgentName) -> bool {
+        self.secret_identity(agent).is_some_and(|secret| secret.was_direct)
     }
 }

@@ -45,9 +45,8 @@ impl ClusterSecret {
     /// Parses a cluster Secret or the Secret of a machine. Returns `None` for any other Secret.
     pub(crate) fn read(secret: &Secret) -> Option<Arc<Self>> {
         let labels = secret.metadata.labels.clone()?;
-        let candidate = cluster_secret::candidate(secret);
-        let has_candidate = candidate.is_some();
-        let agent = candidate.or_else(|| cluster_secret::agent(secret));
+        let has_candidate = cluster_secret::candidate(secret).is_some();
+        let agent = cluster_secret::agent_or_candidate(secret);
         if agent.is_none() && labels.get(label::SECRET_TYPE).is_none_or(|kind| kind != "cluster") {
             return None;
         }

@@ -200,6 +200,12 @@ impl Configuration {
         }
     }
 
+    /// Makes comparisons include the ConfigMaps that have opted out of the control plane's settings.
+    pub fn compare_kept_settings(&mut self) {
+        self.cm.kept = false;
+        self.params.kept = false;
+    }
+
     const fn section_mut(&mut self, place: Place) -> &mut Section {
         match place {
             Place::Cm => &mut self.cm,

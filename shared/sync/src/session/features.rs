@@ -161,7 +161,7 @@ mod tests {
         let released = "refusals,resync,quiet-statuses,tunnel,endings,impersonation,control,no-control,pings,rare-resyncs,\
                         operation-names,excluding-projects,closed-projects,depends-on,reported-pins,pause-witness,cluster-health,runner,keys,\
                         exports,git-trust,settings,cluster-facts,own-windows,uses,messages,message-sink,manifests,\
-                        asks-for-settings";
+                        asks-for-settings,candidate";
         assert_eq!(Features::parse(&format!("time-travel, {released}")).to_metadata(), released);
         assert_eq!(Features::all().to_metadata(), released, "add the name of each new feature");
         assert!(!Features::parse("").has(Feature::Refusals));
