@@ -22,6 +22,7 @@ use tiphys_sync::session::topic::Renderer;
 use super::deletion::catalog_keys;
 use super::{SyncState, SyncTopic};
 use crate::routing::holds::Hold;
+use crate::routing::mapping::is_compared_at_control_plane;
 
 impl Renderer for SyncTopic {
     /// Builds the event for an outbox item about a resource. Returns `None` if the agent's session does not support the kind, the
@@ -60,7 +61,7 @@ impl Renderer for SyncTopic {
         let hold = self.hold(key, item, object)?;
         let event_kind = event_kind(item, kind.mode_at(self.agent.mode), object);
         let mut payload = self.payload(kind, item, object, &hold);
-        if event_kind == EventKind::Create && self.agent.is_tiphys() {
+        if self.agent.is_tiphys() && self.may_create_copy(kind, &event_kind, object) {
             self.add_first_status(&mut payload, object);
         }
 
@@ -138,14 +139,29 @@ impl Renderer for SyncTopic {
 }
 
 impl SyncTopic {
+    /// Returns true if the agent is likely to create its copy from this event.
+    ///
+    /// After a handover, that holds for updates too, until the cluster has reported a status. A pending refresh, for example, is
+    /// sent as an update.
+    fn may_create_copy(&self, kind: Kind, event_kind: &EventKind, original: &Object) -> bool {
+        match event_kind {
+            EventKind::Create => true,
+            EventKind::SpecUpdate => {
+                kind == Kind::Application
+                    && self.sync.inventory.mapping().clusters.was_direct(&self.agent.name)
+                    && is_compared_at_control_plane(original)
+            }
+            _ => false,
+        }
+    }
+
     /// Adds the status with which the copy of an Application begins.
     ///
     /// Argo CD offers rollbacks to the entries of the history, so they move with an Application to another cluster. After a
     /// handover, the cluster is the same, and the whole status stays true. Without the last sync in it, the cluster's Argo CD
     /// would repeat a sync that has failed, and revert drift although `selfHeal` is off.
     fn add_first_status(&self, payload: &mut Object, original: &Object) {
-        let clusters = &self.sync.inventory.mapping().clusters;
-        let was_direct = clusters.secret_identity(&self.agent.name).is_some_and(|secret| secret.was_direct);
+        let was_direct = self.sync.inventory.mapping().clusters.was_direct(&self.agent.name);
         if was_direct && self.agent.has(Feature::Candidate) && is_compared_with_own_destination(original) {
             payload.status = split(original).0.0;
             // Without a refresh, the cluster would take the commit that its repo-server has cached, which can be an older one.

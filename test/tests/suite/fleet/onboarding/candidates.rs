@@ -200,6 +200,16 @@ async fn handover_keeps_url_and_last_sync() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn handover_with_pending_refresh_keeps_last_sync() {
+    let moving = Move::start().await;
+    merge(&moving.originals(), json!({"metadata": {"annotations": {annotation::REFRESH: "hard"}}})).await;
+    moving.hand_over().await;
+    let copy = moving.on_cluster().get("shop").await.unwrap();
+    assert_eq!(copy.data["status"]["operationState"]["phase"], "Failed");
+    moving.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reverted_secret_removes_copies_after_their_syncs() {
     let moving = Move::start().await;
     moving.hand_over().await;
