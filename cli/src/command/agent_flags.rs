@@ -39,7 +39,7 @@ fn meaning(path: &[&str]) -> Option<Meaning> {
         ["fleet", "pause" | "resume" | "shutdown" | "wait" | "status" | "acks"]
         | ["status" | "top" | "apps" | "timeline"]
         | ["deletions", ..]
-        | ["agent", "list"] => Meaning::Selection,
+        | ["agent", "list" | "handover" | "handback"] => Meaning::Selection,
         ["kubeconfig"] | ["blocklist", "tls", "add" | "remove"] => Meaning::Name,
         ["pki", "issue", "agent"]
         | ["pki", "propagate"]
@@ -51,7 +51,7 @@ fn meaning(path: &[&str]) -> Option<Meaning> {
         | ["export" | "principals" | "topology" | "dashboard"]
         | ["rollout", ..] => Meaning::Refused,
         ["agent", "create" | "inspect" | "print-tls" | "reconfigure" | "move" | "delete"]
-        | ["agent", "approve" | "values"]
+        | ["agent", "approve" | "values" | "drop-credentials"]
         | ["machine", "install"]
         | ["agent", "token", _]
         | ["blocklist", "tls", "list"]
@@ -65,7 +65,7 @@ pub(super) fn first_argument_is_agent(path: &[&str]) -> bool {
     matches!(
         path,
         ["agent", "inspect" | "print-tls" | "reconfigure" | "move" | "approve" | "delete"]
-            | ["agent", "upgrade" | "values"]
+            | ["agent", "upgrade" | "values" | "handover" | "handback" | "drop-credentials"]
             | ["status" | "top" | "explain" | "kubeconfig"]
     )
 }

@@ -25,11 +25,13 @@ use clap::{ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
 use serde::Serialize;
+use serde_json::Map;
 use tiphys_core::security::pki::Purpose;
 use tiphys_core::security::tls::TlsCredentials;
-use tiphys_kube::cluster_secret::{Cluster, Summary};
+use tiphys_kube::cluster_secret::{self, Cluster, Summary, awaits_credentials, can_keep_url, entry};
 use tiphys_model::AgentName;
 use tiphys_model::versions::Versions;
+use tiphys_principal::options::DEFAULT_PROXY_ADDRESS;
 
 use self::address::server_url;
 use self::create::{Create, create};
@@ -370,10 +372,22 @@ fn print_table(agents: &[ListedAgent<'_>], format: Format) -> Result<(), Failure
     })
 }
 
-/// Returns the agent's cluster Secret, and its parsed content.
+/// Returns the agent's cluster Secret, and its parsed content. After a handover, a principal that issues no certificates leaves the
+/// Secret without a `config`. It then gets one that lacks only the credentials.
 async fn load(site: &Site, agent: &AgentName) -> Result<(Secret, Cluster), Failure> {
     let secret = cluster_secret_of(site, agent).await?;
     let name = secret.name_any();
+    if let Some(server) =
+        entry(&secret, "server").filter(|it| can_keep_url(it) && awaits_credentials(&secret).is_some())
+    {
+        let mut cluster = Cluster {
+            name: entry(&secret, "name").unwrap_or_default().to_owned(),
+            server: cluster_secret::server(DEFAULT_PROXY_ADDRESS, agent),
+            config: Map::new(),
+        };
+        cluster.keep_url(server);
+        return Ok((secret, cluster));
+    }
     let cluster = Cluster::read(&secret).map_err(|what| {
         Failure::new(format!("Secret {}/{name} {what}", site.namespace))
             .remedy("delete it and create it again with `agent create`")

@@ -21,6 +21,7 @@ const ROOT: Groups = &[
 
 const AGENT: Groups = &[
     ("Add, upgrade and remove clusters", &["add", "upgrade", "values", "list", "approve", "move", "delete"]),
+    ("Move a directly managed cluster", &["handover", "handback", "drop-credentials"]),
     ("Without the Helm chart", &["token", "create", "run"]),
     ("Cluster Secrets", &["inspect", "reconfigure", "print-tls"]),
 ];

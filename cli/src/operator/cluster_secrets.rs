@@ -47,8 +47,7 @@ pub(crate) async fn find_cluster_secrets(site: &Site, agent: &AgentName) -> Resu
 
 /// Returns the clusters in `secrets`, with the Secret for each agent that the principal chooses.
 pub(crate) async fn clusters_of(site: &Site, secrets: &[Secret]) -> Clusters {
-    let agents =
-        secrets.iter().filter_map(|it| cluster_secret::agent(it).or_else(|| cluster_secret::candidate(it)));
+    let agents = secrets.iter().filter_map(cluster_secret::agent_or_candidate);
     let shards: BTreeSet<String> = agents.map(|agent| agent_registry::shard_of(&agent)).collect();
     let maps = site.api::<ConfigMap>();
     // For a user who may not read the registry, the choice is that for agents which have never connected.
@@ -121,7 +120,7 @@ pub(crate) async fn secret_of_agent_or_candidate(site: &Site, agent: &AgentName)
             site.namespace
         ))
         .remedy(format!(
-            "see `tiphys agent list`, or add it with `tiphys agent add {agent} --cluster CLUSTER`"
+            "give the name of the agent, which `tiphys agent list` shows, and not that of the cluster; or add it with `tiphys agent add {agent} --cluster CLUSTER`"
         )));
     }
     cluster_secret_of(site, agent).await

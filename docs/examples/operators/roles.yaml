@@ -27,7 +27,7 @@ metadata:
 rules:
   - nonResourceURLs: [/tiphys/fleet]
     verbs: [get]
-  # `tiphys fleet pause`, `resume`, `shutdown`, `pass` and `undo`.
+  # `tiphys fleet pause`, `resume`, `shutdown`, `pass` and `undo`, and the check of `tiphys agent handover`.
   - nonResourceURLs: [/tiphys/fleet/*]
     verbs: [post]
   # Wait for, vote on, roll back, hotfix and release rollouts, and read the manifests that their changes alter.

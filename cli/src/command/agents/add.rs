@@ -127,6 +127,7 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<
     let mut secrets = cluster_secrets(site, &agent).await?;
     let direct = check_name(site, &secrets, &agent, wanted_cluster.as_deref(), mode).await?;
     if let Some(direct) = &direct {
+        direct_cluster::check_labels(direct, &labels)?;
         // The token has the label, too, so that the join makes no Secret. The values are those for the labelled Secret.
         labels.insert(label::CANDIDATE_AGENT.to_owned(), agent.to_string());
         for secret in secrets.iter_mut().filter(|secret| secret.name_any() == direct.name_any()) {

@@ -7,8 +7,10 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
 use tiphys_core::process::options::HostPort;
+use tiphys_kube::cluster_secret::candidate;
 use tiphys_model::argocd::{Application, is_true, label};
 use tiphys_model::argocd_settings::{Place, Scope};
+use tiphys_model::cluster_restrictions::ClusterRestrictions;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::pattern::NamePattern;
 use tiphys_model::rendering::Rendering;
@@ -53,6 +55,8 @@ pub(super) struct Blueprint<'a> {
     pub(super) argocd: Option<ControlArgoCd>,
     /// The name of the agent's cluster Secret, if it has one yet.
     pub(super) secret: Option<String>,
+    /// True if the agent is a candidate, and Argo CD may do anything on its cluster today.
+    has_had_full_access: bool,
     /// True if the label of that Secret has the control plane render.
     has_rendering_label: bool,
     /// True if `--repo-server-agents` has the control plane render.
@@ -130,6 +134,8 @@ impl<'a> Blueprint<'a> {
             site,
             mode,
             principal,
+            has_had_full_access: own
+                .is_some_and(|own| candidate(own).is_some() && ClusterRestrictions::of(own).is_empty()),
             has_rendering_label: choice.is_some_and(|choice| choice == Rendering::ControlPlane.as_str()),
             is_named_for_rendering: agent.is_some_and(is_named),
             options,
@@ -379,9 +385,11 @@ impl<'a> Blueprint<'a> {
     }
 
     /// Returns the chart's `resourceProxy.role`. The control plane may read everything only where it can deploy anything anyway.
+    /// A cluster that moves keeps the terminals and resource actions that its users have.
     fn proxy_role(&self) -> &'static str {
         let tag = self.image().and_then(|image| image.pinned_tag());
         match self.mode {
+            Mode::Managed if self.has_had_full_access => "all",
             Mode::Managed if !tag.is_some_and(earlier_releases::lacks_role_read) => "read",
             Mode::Managed | Mode::Autonomous => "view",
         }

@@ -152,7 +152,7 @@ async fn gaps_of_cluster(
     let secrets = kinds::api(&site.client, Kind::Repository, Some(&site.namespace));
     match list(&secrets, repositories).await {
         Some(secrets) => {
-            warnings.extend(gap_in_credentials(site, agent, mode, settings, clusters, &secrets).await)
+            warnings.extend(gap_in_credentials(site, agent, mode, settings, clusters, &secrets).await);
         }
         None => {
             notes.push("note: cannot list the repository Secrets, to find those that the cluster will lack");

@@ -62,7 +62,7 @@ pub(super) async fn run(site: &Site, options: Delete) -> Result<(), Failure> {
         Vec::new()
     });
     if let Some(secret) = secret_of_candidate(site, &name).await? {
-        return remove_candidate(site, &name, &secret, &tokens, dry_run).await;
+        return remove_candidate(site, &name, &secret, &tokens, force, dry_run).await;
     }
     let secrets = own_secrets(site, &name).await?;
     if secrets.is_empty() && !is_in_registry(site, &name).await? {
@@ -154,11 +154,18 @@ async fn remove_candidate(
     agent: &AgentName,
     secret: &Secret,
     tokens: &[String],
+    force: bool,
     dry_run: DryRun,
 ) -> Result<(), Failure> {
     if cluster_secret::is_skipped(secret) {
         return Err(Failure::new(format!("no controller would deploy to the cluster of {agent}"))
             .remedy(format!("run `tiphys agent handback {agent}` first")));
+    }
+    if cluster_secret::candidate(secret).is_none() && !force {
+        return Err(Failure::new(format!(
+            "{agent} has not been handed back, so its cluster may still have Applications that deploy"
+        ))
+        .remedy(format!("run `tiphys agent handback {agent}` first")));
     }
     check_role(site).await?;
     if !tokens.is_empty() {

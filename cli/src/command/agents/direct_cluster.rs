@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
-use tiphys_kube::cluster_secret::{self, entry};
+use tiphys_kube::cluster_secret::{self, agent_or_candidate, entry};
 use tiphys_model::AgentName;
 use tiphys_model::argocd::label;
 use tiphys_model::text::{joined, without_credentials};
@@ -19,10 +19,6 @@ use crate::output::{self, visible};
 /// How many names of clusters a message lists.
 const MAX_NAMED: usize = 10;
 
-fn has_agent(secret: &Secret) -> Option<AgentName> {
-    cluster_secret::agent(secret).or_else(|| cluster_secret::candidate(secret))
-}
-
 fn is_called(secret: &Secret, text: &str) -> bool {
     let server = entry(secret, "server").map(|server| server.trim_end_matches('/'));
     entry(secret, "name") == Some(text) || server == Some(text.trim_end_matches('/'))
@@ -31,7 +27,7 @@ fn is_called(secret: &Secret, text: &str) -> bool {
 /// Returns the names of the clusters that could get a candidate.
 fn movable_names(secrets: &[Secret]) -> Vec<&str> {
     let movable =
-        secrets.iter().filter(|secret| has_agent(secret).is_none() && check_movable(secret).is_ok());
+        secrets.iter().filter(|secret| agent_or_candidate(secret).is_none() && check_movable(secret).is_ok());
     movable.filter_map(|secret| entry(secret, "name")).take(MAX_NAMED).collect()
 }
 
@@ -42,11 +38,11 @@ pub(super) fn find<'a>(
     agent: &AgentName,
     wanted: Option<&str>,
 ) -> Result<Option<&'a Secret>, Failure> {
-    let own = secrets.iter().find(|secret| has_agent(secret).as_ref() == Some(agent));
+    let own = secrets.iter().find(|secret| agent_or_candidate(secret).as_ref() == Some(agent));
     let mut matching = secrets.iter().filter(|secret| is_called(secret, wanted.unwrap_or(agent.as_str())));
     let found = match (wanted, own) {
         (None, Some(own)) => own,
-        (None, None) => match matching.next().filter(|secret| has_agent(secret).is_none()) {
+        (None, None) => match matching.next().filter(|secret| agent_or_candidate(secret).is_none()) {
             Some(namesake) => namesake,
             None => return Ok(None),
         },
@@ -55,7 +51,10 @@ pub(super) fn find<'a>(
                 "Argo CD has no cluster with the name or URL {}",
                 without_credentials(wanted)
             ))
-            .remedy(format!("it manages these directly: {}", joined(movable_names(secrets), "none")))
+            .remedy(format!(
+                "these are managed directly, and have no agent yet: {}",
+                joined(movable_names(secrets), "none")
+            ))
         })?,
     };
     let name = found.name_any();
@@ -63,7 +62,7 @@ pub(super) fn find<'a>(
         return Err(Failure::new(format!("agent {agent} is for the cluster of Secret {}", own.name_any()))
             .remedy("choose another name"));
     }
-    match has_agent(found) {
+    match agent_or_candidate(found) {
         Some(other) if other != *agent => {
             return Err(Failure::new(format!("the cluster of Secret {name} has the agent {other}")).remedy(
                 format!("use that name; if it is only a candidate, `tiphys agent delete {other}` removes it"),
@@ -82,8 +81,28 @@ pub(super) fn find<'a>(
         return Err(Failure::new(format!("Secrets {name} and {} both match --cluster", twin.name_any()))
             .remedy("give the cluster's URL, or delete the Secret that is not used"));
     }
+    // A team that may add clusters to its project chooses their names and labels, and must not get an agent by that.
+    if let Some(project) = entry(found, "project").filter(|_| wanted.is_none()) {
+        return Err(Failure::new(format!("Secret {name} of the project {project} has the name {agent}"))
+            .remedy(
+                "if the agent is for that cluster, name it with --cluster; otherwise choose another name",
+            ));
+    }
     check_movable(found)?;
     Ok(Some(found))
+}
+
+/// Fails if `--label` would change a label of the cluster. ApplicationSets that select by it would delete their workloads.
+pub(super) fn check_labels(secret: &Secret, labels: &BTreeMap<String, String>) -> Result<(), Failure> {
+    for (key, wanted) in labels {
+        if let Some(present) = secret.labels().get(key).filter(|present| *present != wanted) {
+            return Err(Failure::usage(format!(
+                "--label {key}={wanted} would replace the cluster's value {present}"
+            ))
+            .remedy("leave it out; the cluster keeps its labels"));
+        }
+    }
+    Ok(())
 }
 
 /// Points a user who may have forgotten `--cluster` to that flag. A second Secret would make ApplicationSets deploy twice.
@@ -137,9 +156,12 @@ mod tests {
 
     #[test]
     fn cluster_is_found_by_flag_or_name_unless_taken() {
+        let mut of_team = secret("team", None);
+        of_team.data.get_or_insert_default().insert("project".to_owned(), ByteString(b"shop".to_vec()));
         let secrets = [
             secret("production", None),
             secret("staging", None),
+            of_team,
             secret("waiting", Some((label::CANDIDATE_AGENT, "edge-2"))),
             secret("moved", Some((label::AGENT_NAME, "edge-3"))),
         ];
@@ -150,6 +172,8 @@ mod tests {
             ("edge-1", Some("https://production.example.com/"), Ok(Some("secret-production"))),
             ("edge-2", None, Ok(Some("secret-waiting"))),
             ("edge-3", Some("moved"), Ok(None)),
+            ("team", Some("team"), Ok(Some("secret-team"))),
+            ("team", None, Err("of the project shop")),
             ("edge-1", Some("prodution"), Err("has no cluster")),
             ("edge-1", Some("waiting"), Err("has the agent edge-2")),
             ("edge-2", Some("production"), Err("is for the cluster of Secret secret-waiting")),

@@ -28,7 +28,6 @@ use kube::api::ListParams;
 use tiphys_core::process::options;
 use tiphys_model::AgentName;
 use tiphys_model::argocd::label;
-use tiphys_model::pattern::NamePattern;
 use tiphys_model::text::{counted, joined};
 
 use self::applications::Applications;
@@ -56,9 +55,9 @@ Examples:
 pub(crate) struct Handover {
     #[command(flatten)]
     clusters: ClusterSelection,
-    /// Go on although these differ: Applications as NAMESPACE/NAME or a glob, and `settings` for those of Argo CD
-    #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = NamePattern::new)]
-    accept: Vec<NamePattern>,
+    /// Go on although these differ: Applications as NAMESPACE/NAME, also with *, and `settings` for those of Argo CD
+    #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = check::parse_accepted)]
+    accept: Vec<String>,
     /// Only check the Applications
     #[arg(long, action = ArgAction::Set, default_value = "false")]
     dry_run: bool,
@@ -72,7 +71,7 @@ and is a candidate again. You can interrupt and repeat the command at any time."
 pub(crate) struct Handback {
     #[command(flatten)]
     clusters: ClusterSelection,
-    /// Go on without the agent, and although a pause or a rollout holds changes back
+    /// Go on if the agent is not connected, and although a pause or a rollout holds changes back
     #[arg(long, action = ArgAction::Set, default_value = "false")]
     force: bool,
 }
@@ -166,9 +165,6 @@ impl ClusterSelection {
 
 pub(super) async fn hand_over(site: &Site, targets: &Targets, options: Handover) -> Result<(), Failure> {
     let Handover { clusters, accept, dry_run } = options;
-    if !dry_run {
-        forward::check_controller(site).await?;
-    }
     clusters
         .for_each(site, targets, async |cluster| forward::hand_over(cluster, &accept, dry_run).await)
         .await
@@ -176,5 +172,14 @@ pub(super) async fn hand_over(site: &Site, targets: &Targets, options: Handover)
 
 pub(super) async fn hand_back(site: &Site, targets: &Targets, options: Handback) -> Result<(), Failure> {
     let Handback { clusters, force } = options;
-    clusters.for_each(site, targets, async |cluster| back::hand_back(cluster, force).await).await
+    let is_named = clusters.name.is_some() || !targets.agents.is_empty();
+    let work = async |cluster: &MovingCluster<'_>| {
+        // A selector also matches candidates that have never moved, and whose `skip-reconcile` is somebody else's.
+        if !is_named && !back::has_moved(cluster).await? {
+            cluster.say("is not handed over");
+            return Ok(());
+        }
+        back::hand_back(cluster, force).await
+    };
+    clusters.for_each(site, targets, work).await
 }

@@ -92,7 +92,7 @@ const AT_FIRST_SITE: Lines = &[
     ("tiphys agent add edge-8 --ttl 7d", "join.token="),
     ("tiphys agent values --install-argocd false", "agent.mode: managed"),
     ("tiphys agent upgrade cluster-1 --agent-context cluster-1", "helm upgrade"),
-    ("! tiphys agent add edge-7 --cluster production", "it manages these directly: none"),
+    ("! tiphys agent add edge-7 --cluster production", "have no agent yet: none"),
     ("! tiphys agent handover cluster-1", "has the URL of the resource proxy"),
     ("! tiphys agent handback --selector env=prod", "no cluster with an agent and its own URL"),
     ("! tiphys agent drop-credentials cluster-1 --yes", "has the URL of the resource proxy"),

@@ -3,33 +3,46 @@
 use std::sync::Arc;
 
 use serde_json::json;
-use tiphys_model::argocd::overlay::split;
+use tiphys_kube::cluster_secret::entry;
 use tiphys_model::argocd::{Application, COMPARISON_ERROR, HELD_BY_ROLLOUT, field};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::text::{abridged, counted, without_credentials};
 use tiphys_model::{Kind, Object};
+use tokio::time::sleep;
 
-use super::cluster::{MovingCluster, some_of};
+use super::cluster::{Awaited, MovingCluster, SECRET_LAG, some_of};
 use super::principal::{look_for_agent, until_idle_candidate};
-use super::secret::{Stage, give_to_agent, has_own_credentials, set_config, stop_deploying};
+use super::secret::{CONFIG, Stage, give_to_agent, set_config, stop_deploying};
 use super::{control_plane, credentials, declared};
 use crate::failure::Failure;
 use crate::output::visible;
 
 /// The beginning of Argo CD's message if it cannot use a cluster's API server (`CompareAppState`).
 const NO_LIVE_STATE: &str = "Failed to load live state";
+const NEW_CREDENTIALS: &str = "put working credentials into the entry config of the cluster Secret, open the cluster's API server to the \
+                               control plane, and run this again";
 const WITHOUT_AGENT: &str =
     "if the agent is gone for good, stop the cluster's application controller, and add --force";
+
+/// Returns true if a handover of the cluster has begun, and no handback has ended it.
+pub(super) async fn has_moved(cluster: &MovingCluster<'_>) -> Result<bool, Failure> {
+    let saved = credentials::saved_credentials(cluster.site, cluster.agent).await?;
+    Ok(saved.is_some() || matches!(Stage::of(&cluster.secret().await?), Stage::Agent | Stage::Nobody))
+}
 
 pub(super) async fn hand_back(cluster: &MovingCluster<'_>, force: bool) -> Result<(), Failure> {
     let agent = cluster.agent;
     let secret = cluster.secret().await?;
     let config = credentials::own_config(cluster, &secret).await?;
+    let has_moved = has_moved(cluster).await?;
+    let is_without_agent = force && !matches!(look_for_agent(cluster).await, Ok(Awaited::Done(_)));
+    declared::say_change_for_handback(cluster, &secret);
     let mut stage = Stage::of(&secret);
-    let was_agent = stage == Stage::Agent;
-    if was_agent {
+    if stage == Stage::Agent {
         if !force {
             check_holds(cluster).await?;
+        }
+        if !is_without_agent {
             cluster.until_idle().await?;
         }
         cluster.say("stopping the cluster's controller");
@@ -41,23 +54,30 @@ pub(super) async fn hand_back(cluster: &MovingCluster<'_>, force: bool) -> Resul
         stage = Stage::Nobody;
     }
 
-    if force {
+    if is_without_agent {
         cluster.say("warning: until the agent connects, the cluster's application controller deploys, too, unless you have stopped it");
     } else {
         until_idle_candidate(cluster, WITHOUT_AGENT).await?;
     }
-    // A tool that syncs the Secret may have put the annotation back.
-    declared::say_change_for_handback(cluster, &secret);
-    if !has_own_credentials(&cluster.secret().await?, agent) {
+    if entry(&cluster.secret().await?, CONFIG) != Some(&config) {
         cluster.edit_secret(stage, |secret| set_config(secret, &config)).await?;
     }
     let applications = control_plane::resume(cluster, stage).await?;
     if let Some(error) = access_error(cluster, &applications).await? {
-        return Err(fail_without_access(cluster, &error, was_agent && !force).await);
+        let what =
+            format!("the control plane's controller cannot use the cluster of {agent}: {}", visible(&error));
+        if is_without_agent || !has_moved {
+            return Err(Failure::new(format!("{what}; no controller deploys")).remedy(NEW_CREDENTIALS));
+        }
+        return_to_agent(cluster, &applications).await.map_err(|failure| failure.after(&what))?;
+        return Err(Failure::new(format!("{what}; so the agent deploys again")).remedy(NEW_CREDENTIALS));
     }
-    remove_overlays(cluster, &applications).await?;
+    remove_conditions(cluster, &applications).await?;
     control_plane::refresh_all(cluster, &applications).await?;
-    credentials::delete_saved(cluster.site, agent).await?;
+    // A tool that still has the handover would remove the credentials from the cluster Secret again.
+    if !declared::is_declared(&secret) {
+        credentials::delete_saved(cluster.site, agent).await?;
+    }
     cluster.say(&format!("handed back, with {}", counted(applications.len(), "Application")));
     cluster.say(&format!(
         "the agent is a candidate again; `tiphys agent delete {agent}` removes it, and keeps the cluster"
@@ -86,49 +106,30 @@ async fn access_error(
     cluster: &MovingCluster<'_>,
     applications: &[Arc<Object>],
 ) -> Result<Option<String>, Failure> {
-    let is_valid =
-        |it: &&Arc<Object>| Application::of(it).conditions().all(|condition| !condition.is_error());
-    let Some(probe) = applications.iter().find(is_valid).or_else(|| applications.first()) else {
-        return Ok(None);
-    };
-    let Some(refreshed) = cluster.applications.refresh(&probe.key(Kind::Application)).await? else {
-        return Ok(None);
-    };
+    let probe = control_plane::first_without_error(applications).or_else(|| applications.first());
+    let Some(probe) = probe else { return Ok(None) };
+    let Some(refreshed) = control_plane::refresh(cluster, probe).await? else { return Ok(None) };
     let mut conditions = Application::of(&refreshed).conditions();
     let error =
         conditions.find(|it| it.kind() == COMPARISON_ERROR && it.message().starts_with(NO_LIVE_STATE));
     Ok(error.map(|error| abridged(&without_credentials(error.message()))))
 }
 
-/// Returns the failure for credentials that do not work. With `may_return`, the agent first gets the cluster again.
-async fn fail_without_access(cluster: &MovingCluster<'_>, error: &str, may_return: bool) -> Failure {
-    let agent = cluster.agent;
-    let what =
-        format!("the control plane's controller cannot use the cluster of {agent}: {}", visible(error));
-    let new_credentials = "put working credentials into the entry config of the cluster Secret, open the cluster's API server to the control plane";
-    if !may_return {
-        return Failure::new(format!("{what}; no controller deploys")).remedy(format!(
-            "{new_credentials}, and run this again; or run `tiphys agent handover {agent} --accept '*'`"
-        ));
-    }
-    if let Err(failure) =
-        cluster.edit_secret(Stage::ControlPlane, |secret| give_to_agent(secret, agent)).await
-    {
-        return Failure::new(format!("{what}; no controller deploys")).and(&failure);
-    }
-    Failure::new(format!("{what}; so the agent deploys again"))
-        .remedy(format!("{new_credentials}, and run this again"))
+/// Undoes a handback, after the control plane's controller has failed to use the cluster.
+async fn return_to_agent(cluster: &MovingCluster<'_>, applications: &[Arc<Object>]) -> Result<(), Failure> {
+    // Only a status of the control plane's controller moves to the cluster, with the last sync in it.
+    control_plane::refresh_all(cluster, applications).await?;
+    credentials::save(cluster).await?;
+    cluster.edit_secret(Stage::ControlPlane, |secret| stop_deploying(secret, cluster.agent)).await?;
+    sleep(SECRET_LAG).await;
+    cluster.edit_secret(Stage::Nobody, |secret| give_to_agent(secret, cluster.agent)).await
 }
 
-/// Removes the principal's conditions from the statuses, because Argo CD's controller removes only its own.
-async fn remove_overlays(cluster: &MovingCluster<'_>, applications: &[Arc<Object>]) -> Result<(), Failure> {
-    for application in applications {
-        let (reported, overlay) = split(application);
-        if !overlay.is_empty() {
-            let conditions = reported.on(application).parse_status(&[field::CONDITIONS]);
-            let patch = json!({"status": {field::CONDITIONS: conditions}});
-            cluster.applications.patch(&application.key(Kind::Application), &patch).await?;
-        }
+/// Removes all conditions from the statuses. Argo CD's controller then sets its own again, but would never remove those of Tiphys.
+async fn remove_conditions(cluster: &MovingCluster<'_>, applications: &[Arc<Object>]) -> Result<(), Failure> {
+    let patch = json!({"status": {field::CONDITIONS: null}});
+    for application in applications.iter().filter(|it| Application::of(it).conditions().next().is_some()) {
+        cluster.applications.patch(&application.key(Kind::Application), &patch).await?;
     }
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use serde_json::Value;
@@ -9,14 +10,16 @@ use tiphys_admin::candidate::Preview;
 use tiphys_model::argocd::Application;
 use tiphys_model::argocd_problem::{ArgoCdProblem, reason};
 use tiphys_model::object::ObjectExt as _;
-use tiphys_model::pattern::NamePattern;
+use tiphys_model::pattern::glob_matches;
 use tiphys_model::text::{counted, joined};
 use tiphys_model::{Kind, Object};
+use tiphys_principal::routing::is_compared_at_control_plane;
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 use super::applications::qualified_name;
 use super::cluster::{Awaited, MovingCluster, Progress};
-use super::principal::{CHECK_AGENT, Connection, until_idle_candidate};
+use super::principal::{Connection, until_ready};
 use crate::failure::Failure;
 use crate::operator::client::with_query;
 use crate::output::{self, visible};
@@ -27,11 +30,21 @@ const CONCURRENCY: usize = 8;
 const MAX_SHOWN: usize = 5;
 /// The word of `--accept` for the settings of Argo CD.
 const SETTINGS: &str = "settings";
+/// How long the cluster's Argo CD may take for one Application. For the first ones, it also has to read the whole cluster.
+const COMPARISON_TIMEOUT: Duration = Duration::from_mins(3);
+
+/// Checks a value of `--accept`. One without a slash would match no Application or, as `*`, the settings as well.
+pub(super) fn parse_accepted(text: &str) -> Result<String, String> {
+    if text == SETTINGS || text.contains('/') {
+        return Ok(text.to_owned());
+    }
+    Err(format!("write NAMESPACE/NAME, such as argocd/shop or 'argocd/*', or {SETTINGS}"))
+}
 
 /// The checks of one cluster's Applications. Those that are created or edited meanwhile are checked by the next round.
 pub(super) struct Check<'a> {
     cluster: &'a MovingCluster<'a>,
-    accepted: &'a [NamePattern],
+    accepted: &'a [String],
     /// The spec with which each Application has passed, by its name.
     passed: BTreeMap<String, Option<Value>>,
     /// The Applications that the agent would get, as of the last round.
@@ -39,12 +52,12 @@ pub(super) struct Check<'a> {
 }
 
 impl<'a> Check<'a> {
-    pub(super) fn new(cluster: &'a MovingCluster<'a>, accepted: &'a [NamePattern]) -> Self {
+    pub(super) fn new(cluster: &'a MovingCluster<'a>, accepted: &'a [String]) -> Self {
         Self { cluster, accepted, passed: BTreeMap::new(), routed: Vec::new() }
     }
 
     fn is_accepted(&self, name: &str) -> bool {
-        self.accepted.iter().any(|pattern| pattern.matches(name))
+        self.accepted.iter().any(|pattern| glob_matches(pattern, name))
     }
 
     /// Returns the Applications that have not passed with their present spec.
@@ -59,14 +72,7 @@ impl<'a> Check<'a> {
     /// Previews the unchecked Applications, and prints a line for each. Fails if one differs and is not accepted.
     pub(super) async fn run(&mut self) -> Result<(), Failure> {
         let cluster = self.cluster;
-        let connection = until_idle_candidate(cluster, CHECK_AGENT).await?;
-        if connection.session.is_paused {
-            return Err(Failure::new(format!(
-                "a pause applies to {}, so it would get no Applications",
-                cluster.agent
-            ))
-            .remedy("see `tiphys fleet status`, and hand over after the pause"));
-        }
+        let connection = until_ready(cluster).await?;
         self.routed.clone_from(&connection.routed);
         let problems = connection.session.argocd_problems.clone();
         let applications = self.unchecked();
@@ -98,6 +104,13 @@ impl<'a> Check<'a> {
             .say(&format!("the cluster's Argo CD compares {}", counted(applications.len(), "Application")));
         let previewer = Previewer { cluster, connection: Mutex::new(Arc::new(connection)) };
         let preview = async |application: &Arc<Object>| {
+            // After a tool has put the Secret back, the status is still the cluster's for some minutes.
+            if Application::of(application).status().sync().compared_to().is_some()
+                && !is_compared_at_control_plane(application)
+                && !Application::of(application).skips_reconcile()
+            {
+                cluster.applications.refresh(&application.key(Kind::Application)).await?;
+            }
             if self.is_accepted(&qualified_name(application)) {
                 previewer.preview(application).await
             } else {
@@ -175,7 +188,10 @@ impl Previewer<'_> {
     async fn settled_preview(&self, application: &Object) -> Result<Preview, Failure> {
         let first = self.preview(application).await?;
         // The control plane's controller does not answer for an Application that it has never looked at.
-        if first.differences.is_empty() || Application::of(application).sync_status().is_none() {
+        if first.differences.is_empty()
+            || first.is_pending
+            || Application::of(application).sync_status().is_none()
+        {
             return Ok(first);
         }
         let key = application.key(Kind::Application);
@@ -200,9 +216,20 @@ impl Previewer<'_> {
     async fn preview(&self, application: &Object) -> Result<Preview, Failure> {
         let path = format!("/api/agents/{}/handover/preview", self.cluster.agent);
         let path = with_query(&path, [("namespace", application.namespace()), ("name", application.name())]);
+        let began = Instant::now();
         let look = async || {
             let connection = Arc::clone(&*self.connection.lock().await);
             let missing = match connection.client.post_once::<Preview>(&path, None::<&()>).await {
+                Ok(preview) if preview.is_pending && began.elapsed() > COMPARISON_TIMEOUT => {
+                    return Ok(Awaited::Done(Preview {
+                        is_pending: true,
+                        differences: vec!["is not compared by the cluster's Argo CD".to_owned()],
+                        cause: Some(format!(
+                            "its application controller does not run, or does not read namespace {}",
+                            application.namespace()
+                        )),
+                    }));
+                }
                 Ok(preview) if preview.is_pending => {
                     format!("the cluster's Argo CD to compare {}", qualified_name(application))
                 }
@@ -224,7 +251,7 @@ impl Previewer<'_> {
     async fn reconnect(&self, failed: &Arc<Connection>) -> Result<(), Failure> {
         let mut connection = self.connection.lock().await;
         if Arc::ptr_eq(&connection, failed) {
-            *connection = Arc::new(until_idle_candidate(self.cluster, CHECK_AGENT).await?);
+            *connection = Arc::new(until_ready(self.cluster).await?);
         }
         Ok(())
     }
@@ -233,6 +260,18 @@ impl Previewer<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn accepted_names_are_those_that_are_printed() {
+        for (pattern, matches) in
+            [("argocd/shop", true), ("*/*", true), ("argocd/s*", true), ("team/*", false)]
+        {
+            let pattern = parse_accepted(pattern).unwrap();
+            assert_eq!(glob_matches(&pattern, "argocd/shop"), matches, "{pattern}");
+            assert!(!glob_matches(&pattern, SETTINGS), "{pattern}");
+        }
+        assert!(parse_accepted("shop").is_err() && parse_accepted("*").is_err());
+    }
 
     #[test]
     fn long_list_is_cut_and_texts_of_the_cluster_stay_text() {

@@ -12,7 +12,7 @@ use tiphys_model::argocd::Application;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::text::counted;
 use tiphys_model::{AgentName, Object};
-use tiphys_rules::sync::operations;
+use tiphys_rules::sync::{finalizers, operations};
 use tokio::time::{Instant, sleep};
 
 use super::applications::{Applications, qualified_name};
@@ -101,7 +101,7 @@ impl<'a> MovingCluster<'a> {
     pub(super) fn busy_applications(&self) -> Option<String> {
         let mut busy = self.list_applications(&[]);
         busy.retain(|it| {
-            (operations::is_running(it) || it.is_deleting()) && !Application::of(it).skips_reconcile()
+            (operations::is_running(it) || is_deleted_by_argocd(it)) && !Application::of(it).skips_reconcile()
         });
         some_of(&busy)
     }
@@ -113,7 +113,7 @@ impl<'a> MovingCluster<'a> {
                 None => Awaited::Done(()),
             })
         };
-        self.wait("let them end, or stop a sync with `argocd app terminate-op`", look).await
+        self.wait("let them end, stop a sync with `argocd app terminate-op`, or a deletion by removing its finalizers", look).await
     }
 
     /// Repeats `look` until it is done, and says meanwhile what is missing. `remedy` is the advice after the time limit.
@@ -156,6 +156,12 @@ impl Progress {
             *self = Self { last_time: Instant::now(), last_text: text };
         }
     }
+}
+
+/// Returns false for a deletion that waits only for the finalizer of another operator.
+fn is_deleted_by_argocd(application: &Object) -> bool {
+    let mut names = application.metadata.finalizers.iter().flatten();
+    application.is_deleting() && names.any(|name| finalizers::is_argocd_finalizer(name))
 }
 
 /// Names the first of some Applications, and counts the others. Returns `None` for an empty list.

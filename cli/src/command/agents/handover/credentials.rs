@@ -47,10 +47,20 @@ pub(crate) async fn saved_credentials(site: &Site, agent: &AgentName) -> Result<
     write::read(site, &secret_name(agent)).await
 }
 
+/// Returns the one of the cluster Secret and the `saved` Secret that has the newest credentials of the cluster itself. A `config`
+/// without any, which some tools demand, does not count while there is a saved one.
+fn holder<'a>(secret: &'a Secret, saved: Option<&'a Secret>, agent: &AgentName) -> Option<&'a Secret> {
+    let saved = saved.filter(|saved| entry(saved, "server") == entry(secret, "server"));
+    let is_placeholder =
+        saved.is_some() && !Cluster::read(secret).is_ok_and(|cluster| cluster.has_credentials());
+    if has_own_credentials(secret, agent) && !is_placeholder { Some(secret) } else { saved }
+}
+
 /// Saves the credentials in the cluster Secret, if they are the cluster's own.
 pub(super) async fn save(cluster: &MovingCluster<'_>) -> Result<(), Failure> {
     let secret = cluster.secret().await?;
-    if !has_own_credentials(&secret, cluster.agent) {
+    let saved = saved_credentials(cluster.site, cluster.agent).await?;
+    if holder(&secret, saved.as_ref(), cluster.agent) != Some(&secret) {
         return Ok(());
     }
     let name = secret_name(cluster.agent);
@@ -73,9 +83,7 @@ pub(crate) async fn delete_saved(site: &Site, agent: &AgentName) -> Result<(), F
 /// Returns the `config` with the cluster's own credentials: the one in its `secret`, or else the saved one.
 pub(super) async fn own_config(cluster: &MovingCluster<'_>, secret: &Secret) -> Result<String, Failure> {
     let saved = saved_credentials(cluster.site, cluster.agent).await?;
-    let saved = saved.filter(|saved| entry(saved, "server") == entry(secret, "server"));
-    let holder = if has_own_credentials(secret, cluster.agent) { Some(secret) } else { saved.as_ref() };
-    match holder.and_then(|holder| entry(holder, CONFIG)) {
+    match holder(secret, saved.as_ref(), cluster.agent).and_then(|holder| entry(holder, CONFIG)) {
         Some(config) => Ok(config.to_owned()),
         None => Err(Failure::new(format!(
             "the control plane has no credentials of its own for the cluster of {}",
@@ -100,8 +108,10 @@ pub(crate) async fn drop_credentials(site: &Site, options: DropCredentials) -> R
         .remedy(format!("run `tiphys agent handover {agent}` first")));
     }
     let saved = saved_credentials(site, &agent).await?;
-    let holder = if has_own_credentials(&secret, &agent) { Some(&secret) } else { saved.as_ref() };
-    let Some(dropped) = holder.and_then(|holder| Cluster::read(holder).ok()) else {
+    let Some(dropped) = holder(&secret, saved.as_ref(), &agent)
+        .or(saved.as_ref())
+        .and_then(|holder| Cluster::read(holder).ok())
+    else {
         cluster.say("the control plane has no credentials of its own for this cluster");
         return Ok(());
     };
@@ -113,27 +123,19 @@ pub(crate) async fn drop_credentials(site: &Site, options: DropCredentials) -> R
     cluster.edit_secret(Stage::Agent, remove_copy).await?;
     delete_saved(site, &agent).await?;
     cluster.say("the control plane has dropped its credentials for the cluster, whose API server you can now close to it");
-    cluster.say(&format!("they stay valid until you {}", visible(&revocation(&dropped, &agent))));
+    cluster.say(&format!("they stay valid until you {}", visible(&revocation(&dropped))));
     declared::warn_of_credentials(&cluster, &secret);
     Ok(())
 }
 
 /// Says how to revoke the credentials of a cluster.
-fn revocation(cluster: &Cluster, agent: &AgentName) -> String {
+fn revocation(cluster: &Cluster) -> String {
     let text =
         |pointer: &str| Value::Object(cluster.config.clone()).pointer(pointer)?.as_str().map(str::to_owned);
     if let Some((namespace, name)) = cluster.token().and_then(service_account_of) {
         // The current context is the control plane's, which a pasted command must not change.
-        let command = [
-            "kubectl",
-            "--context",
-            agent.as_str(),
-            "--namespace",
-            &namespace,
-            "delete",
-            "serviceaccount",
-            &name,
-        ];
+        let command =
+            ["kubectl", "--context", "CLUSTER", "--namespace", &namespace, "delete", "serviceaccount", &name];
         let command = shlex::try_join(command).unwrap_or_default();
         format!("delete their ServiceAccount on the cluster, unless others use it: {command}")
     } else if let Some(certificate) = cluster.certificate() {
@@ -167,6 +169,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn placeholder_does_not_outrank_saved_credentials() {
+        let with = |config: &str| {
+            write::secret("any", write::OPAQUE, [("server", b"https://a"), (CONFIG, config.as_bytes())])
+        };
+        let saved = with(r#"{"bearerToken": "old"}"#);
+        for (config, is_newer) in
+            [(r#"{"bearerToken": "new"}"#, true), (r#"{"tlsClientConfig": {"insecure": false}}"#, false)]
+        {
+            let secret = with(config);
+            let expected = if is_newer { &secret } else { &saved };
+            assert_eq!(
+                holder(&secret, Some(&saved), &AgentName::new("edge-1").unwrap()),
+                Some(expected),
+                "{config}"
+            );
+        }
+    }
+
+    #[test]
     fn each_kind_of_credentials_has_its_revocation() {
         let claims = URL_SAFE_NO_PAD.encode(r#"{"sub": "system:serviceaccount:kube-system:argocd-manager"}"#);
         for (config, expected) in [
@@ -186,7 +207,7 @@ mod tests {
                 server: String::new(),
                 config: config.as_object().unwrap().clone(),
             };
-            let text = revocation(&cluster, &AgentName::new("edge-1").unwrap());
+            let text = revocation(&cluster);
             assert!(text.contains(expected), "{text}");
         }
     }

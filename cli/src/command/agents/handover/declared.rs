@@ -25,9 +25,37 @@ fn source_of(secret: &Secret) -> Option<String> {
         labels.get(label::OTHER_INSTANCE).or_else(|| labels.get(label::INSTANCE))
     {
         Some(format!("Application {application}"))
+    } else if secret
+        .managed_fields()
+        .iter()
+        .any(|it| matches!(it.manager.as_deref(), Some("Terraform" | "HashiCorp")))
+    {
+        Some("Terraform".to_owned())
     } else {
         annotations.contains_key(annotation::LAST_APPLIED).then(|| "`kubectl apply`".to_owned())
     }
+}
+
+/// Returns what a tool needs, besides the change, to leave the `config` alone that the principal adds.
+fn setting_of_tool(secret: &Secret) -> Option<&'static str> {
+    match secret.owner_references().first().map(|owner| owner.kind.as_str()) {
+        Some("ExternalSecret") => {
+            Some("set the target's creationPolicy to Merge, after removing this Secret's ownerReferences")
+        }
+        Some("SealedSecret") => Some("annotate this Secret with sealedsecrets.bitnami.com/patch=true"),
+        Some(_) => Some("make that owner keep the entries that it has not written"),
+        None => {
+            let is_of_chart =
+                secret.labels().get("helm.sh/chart").is_some_and(|chart| chart.starts_with("argo-cd-"));
+            is_of_chart.then_some(
+                "move the Secret from configs.clusterCredentials, which demands a config, to extraObjects",
+            )
+        }
+    }
+}
+
+pub(super) fn is_declared(secret: &Secret) -> bool {
+    source_of(secret).is_some()
 }
 
 fn origin(secret: &Secret) -> Option<String> {
@@ -36,8 +64,9 @@ fn origin(secret: &Secret) -> Option<String> {
 
 pub(super) fn say_change_for_handover(cluster: &MovingCluster<'_>, secret: &Secret) -> Result<(), Failure> {
     let Some(origin) = origin(secret) else { return Ok(()) };
+    let setting = setting_of_tool(secret).map(|setting| format!(" First {setting}.")).unwrap_or_default();
     cluster.say(&format!(
-        "{origin}, which can put the old credentials back. Commit this change to it, and run this command again once it is applied:"
+        "{origin}, which can put the old credentials back.{setting} Unless you have done so, commit this change to it, and run this command again once it is applied:"
     ));
     output::line(&format!(
         " metadata:\n   labels:\n+    {}: {}\n   annotations:\n+    {}: \"true\"\n stringData:\n-  config: ...",

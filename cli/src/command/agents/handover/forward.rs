@@ -4,42 +4,25 @@ use tiphys_kube::cluster_secret::{Cluster, is_skipped};
 use tiphys_model::Object;
 use tiphys_model::argocd::overlay::split;
 use tiphys_model::argocd::{AGENT_ERROR, Application, INVALID_SPEC, WAITING_FOR_DEPENDENCY};
-use tiphys_model::pattern::NamePattern;
 use tiphys_model::text::counted;
-use tiphys_model::versions::MinorVersion;
 use tiphys_principal::routing::is_compared_at_control_plane;
 use tokio::time::sleep;
 
 use super::applications::qualified_name;
 use super::check::Check;
 use super::cluster::{Awaited, MovingCluster, SECRET_LAG, some_of};
-use super::principal::{CHECK_AGENT, look_for_agent, until_idle_candidate};
+use super::control_plane::{Probe, Skipping};
+use super::principal::{CHECK_AGENT, look_for_agent, until_idle_candidate, until_ready};
 use super::secret::{Stage, give_to_agent, has_own_credentials, stop_deploying};
 use super::{control_plane, credentials, declared};
 use crate::failure::Failure;
-use crate::operator::Site;
-use crate::operator::argocd::{self, CONTROLLER, SKIPS_CLUSTERS_SINCE};
-use crate::operator::installation::workloads;
 
 /// How often the command tries to find a moment in which no Application is being synced or edited.
 const MAX_ATTEMPTS: usize = 10;
 
-/// Fails if the control plane's application controller is known to ignore `skip-reconcile` on a cluster Secret.
-pub(super) async fn check_controller(site: &Site) -> Result<(), Failure> {
-    let components = argocd::components(&workloads(site).await?);
-    let version = components.get(CONTROLLER).and_then(|controller| controller.version.as_deref());
-    match version.filter(|text| MinorVersion::parse(text).is_some_and(|it| it < SKIPS_CLUSTERS_SINCE)) {
-        Some(version) => Err(Failure::new(format!(
-            "the control plane's Argo CD {version} cannot skip a cluster, so two controllers would deploy"
-        ))
-        .remedy("upgrade it to 3.4 or newer, or see \"Argo CD 3.2 and 3.3\" in \"Move existing clusters\" in the manual")),
-        None => Ok(()),
-    }
-}
-
 pub(super) async fn hand_over(
     cluster: &MovingCluster<'_>,
-    accepted: &[NamePattern],
+    accepted: &[String],
     dry_run: bool,
 ) -> Result<(), Failure> {
     let agent = cluster.agent;
@@ -70,22 +53,33 @@ pub(super) async fn hand_over(
 }
 
 /// Checks the Applications, stops the control plane's controller, and lets the agent deploy.
-async fn switch(cluster: &MovingCluster<'_>, accepted: &[NamePattern]) -> Result<(), Failure> {
+async fn switch(cluster: &MovingCluster<'_>, accepted: &[String]) -> Result<(), Failure> {
     let agent = cluster.agent;
+    let skipping = control_plane::check_version(cluster.site).await?;
     let mut check = Check::new(cluster, accepted);
     check.run().await?;
+    let probe = match skipping {
+        Skipping::Known => None,
+        Skipping::Unknown => Probe::prepare(cluster).await?,
+    };
     for _ in 0..MAX_ATTEMPTS {
         cluster.until_idle().await?;
         if !check.unchecked().is_empty() {
             check.run().await?;
             continue;
         }
-        until_idle_candidate(cluster, CHECK_AGENT).await?;
+        until_ready(cluster).await?;
         credentials::save(cluster).await?;
 
         cluster.say("stopping the control plane's controller for this cluster");
         cluster.edit_secret(Stage::ControlPlane, |secret| stop_deploying(secret, agent)).await?;
         sleep(SECRET_LAG).await;
+        if let Some(probe) = &probe
+            && probe.is_answered(cluster).await?
+        {
+            resume_control_plane(cluster).await?;
+            return Err(control_plane::cannot_skip());
+        }
         if cluster.busy_applications().is_none() && check.unchecked().is_empty() {
             return cluster.edit_secret(Stage::Nobody, |secret| give_to_agent(secret, agent)).await;
         }
@@ -127,20 +121,32 @@ async fn finish(cluster: &MovingCluster<'_>) -> Result<(), Failure> {
         .wait("no controller deploys those: see `tiphys status` and `tiphys apps --problems`", look)
         .await?;
 
-    let look = async || {
-        let has_config = Cluster::read(&cluster.secret().await?).is_ok();
-        Ok(if has_config {
-            Awaited::Done(())
-        } else {
-            Awaited::Missing("the principal to give Argo CD's server its credentials".to_owned())
-        })
-    };
-    cluster
-        .wait("the cluster deploys, but has no live manifests and logs: see the principal's log", look)
-        .await?;
+    until_config(cluster).await?;
     cluster.say(&format!("handed over, with {}", counted(count, "Application")));
     if credentials::saved_credentials(cluster.site, agent).await?.is_some() {
         cluster.say(&format!("go back with `tiphys agent handback {agent}`, or end with `tiphys agent drop-credentials {agent}`"));
+    }
+    Ok(())
+}
+
+/// Waits until the cluster Secret has a `config` again, and warns if that is not the one for the resource proxy.
+async fn until_config(cluster: &MovingCluster<'_>) -> Result<(), Failure> {
+    let agent = cluster.agent;
+    let look = async || {
+        let secret = cluster.secret().await?;
+        if Cluster::read(&secret).is_ok() {
+            return Ok(Awaited::Done(secret));
+        }
+        Ok(Awaited::Missing(format!(
+            "the principal to give Argo CD's server credentials; with --enable-join=false, run `tiphys agent reconfigure {agent} \
+             --resource-proxy-server HOST:PORT --reissue-client-cert`"
+        )))
+    };
+    let secret = cluster
+        .wait("the cluster deploys, but has no live manifests and logs: see the principal's log", look)
+        .await?;
+    if has_own_credentials(&secret, agent) {
+        cluster.say("warning: a tool has put its own config back into the Secret, so Argo CD's server does not use the agent yet");
     }
     Ok(())
 }

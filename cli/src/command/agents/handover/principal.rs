@@ -9,6 +9,8 @@ use crate::failure::Failure;
 use crate::operator::client::ApiError;
 use crate::operator::{ApiClient, Site};
 
+pub(super) const CHECK_AGENT: &str = "see `tiphys status` and the agent's log";
+
 /// The principal with an agent's session, and what it has said about that agent.
 pub(super) struct Connection {
     pub(super) client: ApiClient,
@@ -107,4 +109,15 @@ pub(super) async fn until_idle_candidate(
     cluster.wait(remedy, look).await
 }
 
-pub(super) const CHECK_AGENT: &str = "see `tiphys status` and the agent's log";
+/// Like [`until_idle_candidate`], but fails if a pause would keep the Applications from the agent.
+pub(super) async fn until_ready(cluster: &MovingCluster<'_>) -> Result<Connection, Failure> {
+    let connection = until_idle_candidate(cluster, CHECK_AGENT).await?;
+    if connection.session.is_paused {
+        return Err(Failure::new(format!(
+            "a pause applies to {}, so it would get no Applications",
+            cluster.agent
+        ))
+        .remedy("see `tiphys fleet status`, and hand over after the pause"));
+    }
+    Ok(connection)
+}

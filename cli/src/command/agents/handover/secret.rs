@@ -60,12 +60,15 @@ pub(crate) fn check_movable(secret: &Secret) -> Result<(), Failure> {
 
 /// Returns true if the Secret's `config` has the cluster's own credentials, and not those for the resource proxy.
 pub(super) fn has_own_credentials(secret: &Secret, agent: &AgentName) -> bool {
-    Cluster::read(secret).is_ok_and(|cluster| cluster.is_direct(agent.as_str()))
+    let is_of_agent = cluster_secret::agent(secret).is_some();
+    Cluster::read(secret)
+        .is_ok_and(|it| if is_of_agent { it.is_direct(agent.as_str()) } else { !it.has_kept_url() })
 }
 
 /// Leads to [`Stage::Nobody`], from either side.
 pub(super) fn stop_deploying(secret: &mut Secret, agent: &AgentName) {
     secret.labels_mut().remove(label::AGENT_NAME);
+    secret.labels_mut().remove(label::SELF_REGISTERED);
     secret.labels_mut().insert(label::CANDIDATE_AGENT.to_owned(), agent.to_string());
     secret.annotations_mut().insert(annotation::SKIP_RECONCILE.to_owned(), "true".to_owned());
     secret.annotations_mut().insert(annotation::HANDOVER.to_owned(), "in-progress".to_owned());
@@ -73,13 +76,13 @@ pub(super) fn stop_deploying(secret: &mut Secret, agent: &AgentName) {
 
 /// Leads to [`Stage::Agent`]. The cluster's own credentials go, and the principal adds those for the resource proxy.
 pub(super) fn give_to_agent(secret: &mut Secret, agent: &AgentName) {
+    if has_own_credentials(secret, agent) {
+        secret.data.get_or_insert_default().remove(CONFIG);
+    }
     secret.labels_mut().remove(label::CANDIDATE_AGENT);
     secret.labels_mut().insert(label::AGENT_NAME.to_owned(), agent.to_string());
     secret.annotations_mut().insert(annotation::SKIP_RECONCILE.to_owned(), "true".to_owned());
     secret.annotations_mut().remove(annotation::HANDOVER);
-    if has_own_credentials(secret, agent) {
-        secret.data.get_or_insert_default().remove(CONFIG);
-    }
 }
 
 /// Leads from [`Stage::Nobody`] to [`Stage::ControlPlane`].

@@ -431,7 +431,7 @@ pub(super) fn cases() -> Vec<Case> {
             ),
             "cluster-direct",
             "of the cluster itself",
-            "--reissue-client-cert",
+            "agent handover edge-1",
             &[],
         ),
         (
