@@ -152,8 +152,10 @@ for file in install core-install; do
     "${ARGOCD_MANIFESTS:?}/$file.yaml" >"$scratch/$file.yaml"
 done
 
+# By default, the daemon resets connections beyond 32, which a refresh of many Applications opens.
 hub --namespace default run git --image localhost/argocd:test --overrides '{"spec": {"hostNetwork": true}}' -- \
-  sh -c 'git init --bare --initial-branch main /tmp/apps && exec git daemon --base-path=/tmp --export-all --enable=receive-pack'
+  sh -c 'git init --bare --initial-branch main /tmp/apps && exec git daemon --base-path=/tmp --export-all --enable=receive-pack \
+    --max-connections=0'
 git init --quiet --initial-branch main "$scratch/git"
 commit first
 # shellcheck source=/dev/null

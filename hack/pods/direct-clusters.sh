@@ -37,9 +37,6 @@ move_by_the_guide() {
 
   step "with the API server closed to the control plane, commits arrive and Argo CD's UI works"
   close_api_server
-  # The role that `agent add` chooses opens no terminals.
-  paste_commands "$(tiphys agent upgrade edge-1) --set resourceProxy.role=all,updateStrategy.minReadySeconds=0" >/dev/null
-  edge rollout status deployment argocd-agent-agent --timeout 2m
   deploys_a_commit edge
   shows_all_views
   opens_a_terminal

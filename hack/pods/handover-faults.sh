@@ -48,9 +48,15 @@ run_until() { # handover|handback MOMENT
   exec {changes}<&-
 }
 
+# Pods take seconds to end. The command is held meanwhile, because it could finish in that time.
 stop_pods() { # SIDE DEPLOYMENT
+  # The answer to the write that made the moment must arrive first, or that request would time out.
+  sleep 0.5
+  kill -STOP "$mover"
+  $1 delete pods --selector "app.kubernetes.io/name=$2" --grace-period 1 --wait=false
   $1 scale deployment "$2" --replicas 0
   $1 delete pods --selector "app.kubernetes.io/name=$2" --grace-period 1
+  kill -CONT "$mover"
 }
 
 # Isolated ports of the bridge reach the API servers, but not each other. So the cluster loses the principal and Git, without notice.
@@ -100,7 +106,7 @@ interrupt() { # FAULT handover|handback MOMENT
   if nobody_deploys; then
     eventually status_shows_that_nobody_deploys "$fault"
     push_commit
-    refresh single
+    refresh single drifted
     is_commit_waiting=true
     sleep 5
     [ -z "$(sides_that_synced single)" ]
