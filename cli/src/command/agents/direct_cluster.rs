@@ -182,7 +182,7 @@ mod tests {
             let found = find(&secrets, &AgentName::new(agent).unwrap(), wanted);
             match (found, expected) {
                 (Ok(found), Ok(expected)) => {
-                    assert_eq!(found.map(Secret::name_any).as_deref(), expected, "{agent}")
+                    assert_eq!(found.map(Secret::name_any).as_deref(), expected, "{agent}");
                 }
                 (Err(failure), Err(part)) => assert!(failure.what().contains(part), "{}", failure.what()),
                 (found, _) => {

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::applications::qualified_name;
 use super::cluster::{Awaited, MovingCluster, Progress};
-use super::principal::{Connection, until_ready};
+use super::principal::{Connection, may_be_restart, until_ready};
 use crate::failure::Failure;
 use crate::operator::client::with_query;
 use crate::output::{self, visible};
@@ -234,7 +234,7 @@ impl Previewer<'_> {
                     format!("the cluster's Argo CD to compare {}", qualified_name(application))
                 }
                 Ok(preview) => return Ok(Awaited::Done(preview)),
-                Err(error) if error.is_transient => {
+                Err(error) if may_be_restart(&error) => {
                     self.reconnect(&connection).await?;
                     format!("the agent ({})", error.failure.what())
                 }

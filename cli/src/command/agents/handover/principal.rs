@@ -1,6 +1,7 @@
 //! Finds the principal that an agent is connected to, which alone can ask that agent.
 
 use futures::future::join_all;
+use http::StatusCode;
 use tiphys_admin::candidate::{AgentSession, HandoverState};
 use tiphys_model::AgentName;
 
@@ -34,21 +35,22 @@ async fn ask_all(
     Ok(join_all(clients.into_iter().map(ask)).await)
 }
 
-/// Returns true if a principal has answered that it has no such route, as those before 0.3 do.
+/// Returns true if a principal has answered without the route. Those before 0.3 do, but a restart can look the same.
 fn lacks_route(error: &ApiError) -> bool {
     error.status.is_none() && !error.is_transient
 }
 
-fn too_old() -> Failure {
-    Failure::new("a principal is too old to move a directly managed cluster")
-        .remedy("upgrade the principals first")
+/// Returns true if a restart of the principal can be the cause. The API server answers 404 for a pod that is gone.
+pub(super) fn may_be_restart(error: &ApiError) -> bool {
+    error.is_transient || error.status.is_none_or(|status| status == StatusCode::NOT_FOUND)
 }
 
 /// Fails if a principal is known not to support candidates. It would give the joining agent a second cluster Secret.
 pub(crate) async fn check_support(site: &Site, agent: &AgentName) -> Result<(), Failure> {
     let answers = ask_all(site, agent).await.unwrap_or_default();
     if answers.iter().any(|(_, state)| state.as_ref().is_err_and(lacks_route)) {
-        return Err(too_old());
+        return Err(Failure::new("a principal is too old to move a directly managed cluster")
+            .remedy("upgrade the principals first"));
     }
     Ok(())
 }
@@ -66,11 +68,15 @@ pub(super) async fn look_for_agent(cluster: &MovingCluster<'_>) -> Result<Awaite
                 found = Awaited::Done(Connection { client, is_candidate, routed: applications, session });
             }
             Ok(_) => {}
-            Err(error) if lacks_route(&error) => return Err(too_old()),
-            Err(error) if !error.is_transient => return Err(error.into()),
+            Err(error) if !may_be_restart(&error) => return Err(error.into()),
             Err(error) => {
+                let missing = Awaited::Missing(format!("a principal ({})", error.failure.what()));
+                // The agent could move to that principal, so the answers of the others are not enough.
+                if lacks_route(&error) {
+                    return Ok(missing);
+                }
                 if matches!(found, Awaited::Missing(_)) {
-                    found = Awaited::Missing(format!("a principal ({})", error.failure.what()));
+                    found = missing;
                 }
             }
         }
