@@ -59,7 +59,7 @@ lacks_exclusion() {
   step "gaps: the cluster keeps its own argocd-cm, which lacks the exclusion"
   edge annotate configmap argocd-cm argocd.argoproj.io/adoption-policy=never
   edge patch configmap argocd-cm --patch '{"data": {"resource.exclusions": null}}'
-  stops_naming '^DIFFERS +argocd/excluded$' 'would create LimitRange' 'cause: '
+  stops_naming '^DIFFERS +argocd/excluded$' 'would create LimitRange' 'resource.exclusions'
   edge annotate configmap argocd-cm argocd.argoproj.io/adoption-policy-
   eventually says LimitRange edge get configmap argocd-cm --output 'jsonpath={.data.resource\.exclusions}'
   passes_check
