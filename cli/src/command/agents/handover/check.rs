@@ -33,6 +33,13 @@ const SETTINGS: &str = "settings";
 /// How long the cluster's Argo CD may take for one Application. For the first ones, it also has to read the whole cluster.
 const COMPARISON_TIMEOUT: Duration = Duration::from_mins(3);
 
+/// Returns true if a controller could not reach its repo-server, which is usual on a cluster just after the installation.
+fn lacks_repo_server(preview: &Preview) -> bool {
+    let is_unreachable =
+        |difference: &String| difference.contains("code = Unavailable desc = connection error");
+    preview.differences.iter().any(is_unreachable)
+}
+
 /// Checks a value of `--accept`. One without a slash would match no Application or, as `*`, the settings as well.
 pub(super) fn parse_accepted(text: &str) -> Result<String, String> {
     if text == SETTINGS || text.contains('/') {
@@ -232,6 +239,9 @@ impl Previewer<'_> {
                 }
                 Ok(preview) if preview.is_pending => {
                     format!("the cluster's Argo CD to compare {}", qualified_name(application))
+                }
+                Ok(preview) if lacks_repo_server(&preview) && began.elapsed() <= COMPARISON_TIMEOUT => {
+                    "Argo CD's repo-server to answer".to_owned()
                 }
                 Ok(preview) => return Ok(Awaited::Done(preview)),
                 Err(error) if may_be_restart(&error) => {
