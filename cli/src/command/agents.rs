@@ -99,7 +99,7 @@ pub(super) enum Verb {
         #[arg(long, value_name = "PRINCIPAL")]
         to: String,
     },
-    /// Admit a refused agent that was removed, rebuilt or has moved here
+    /// Admit a refused agent that was removed, rebuilt or moved
     #[command(
         after_help = "You need get and update on the ConfigMaps tiphys-agents-*, and get on tiphys-clusters. For a removed agent, you also need get and patch on argocd-agent-tls-blocklist."
     )]
@@ -112,7 +112,7 @@ pub(super) enum Verb {
         #[command(flatten)]
         dry_run: DryRun,
     },
-    /// Remove an agent; its cluster keeps Applications and workloads
+    /// Remove an agent; its Applications and workloads stay
     Delete(delete::Delete),
 }
 

@@ -63,7 +63,7 @@ pub(crate) struct Handover {
     dry_run: bool,
 }
 
-/// Return a cluster to the control plane's own application controller
+/// Return a cluster to the control plane's own controller
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Puts the credentials from before the handover back. The agent removes its Applications from the cluster without their workloads, \

@@ -36,7 +36,7 @@ const AGENT_AS_REPO_SERVER: &str = "argocd-agent-agent-repo-server:8081";
 /// How long to wait for the agent's cluster, which need not be reachable.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Print the command that upgrades a cluster's agent and Argo CD
+/// Print the command to upgrade a cluster's agent and Argo CD
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The command gives the cluster the control plane's versions and Argo CD settings, and keeps the other values of its Helm release. \

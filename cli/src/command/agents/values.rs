@@ -10,7 +10,7 @@ use crate::operator::Site;
 use crate::operator::status::{self, Row};
 use crate::output::{Format, Table};
 
-/// Print the chart's values for a cluster that is declared in Git
+/// Print the chart's values for a cluster declared in Git
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Prints the values that `agent add` sets, without a join token, and changes nothing. Print and commit them again after you have \

@@ -28,7 +28,7 @@ use crate::output::visible;
 /// The value of Argo CD's label for the type of a Secret. Argo CD ignores this one, and a standby copies all.
 const SECRET_TYPE: &str = "tiphys-direct-credentials";
 
-/// Delete the credentials that a cluster had before its handover
+/// Delete a cluster's credentials from before its handover
 #[derive(Debug, Args)]
 pub(crate) struct DropCredentials {
     /// Name of the agent
