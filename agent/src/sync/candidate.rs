@@ -172,7 +172,10 @@ impl Candidate {
                 continue;
             }
             self.previews.lock().retain(|_, preview| preview.expires > Instant::now());
-            for application in left.iter().filter(|_| !self.outbound.principal.is_passive()) {
+            for application in &left {
+                if self.outbound.principal.is_passive() {
+                    break;
+                }
                 let key = application.key(Kind::Application);
                 if let Err(error) = self.remove(&key).await {
                     tracing::warn!(%key, %error, "cannot remove an application; retrying");

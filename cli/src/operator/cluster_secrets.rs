@@ -106,8 +106,11 @@ pub(crate) async fn secret_of_candidate(site: &Site, agent: &AgentName) -> Resul
     // Only the registry knows the cluster of a candidate whose Secret has lost its label.
     let entry = agent_registry::read(&site.api(), agent).await.unwrap_or_default();
     clusters.remember(agent, entry.secret.as_ref());
-    let name = clusters.secret_name(agent).filter(|_| clusters.is_candidate(agent));
-    Ok(secrets.into_iter().find(|secret| name.is_some() && secret.metadata.name == name))
+    if !clusters.is_candidate(agent) {
+        return Ok(None);
+    }
+    let name = clusters.secret_name(agent);
+    Ok(secrets.into_iter().find(|secret| secret.metadata.name == name))
 }
 
 pub(crate) async fn secret_of_agent_or_candidate(site: &Site, agent: &AgentName) -> Result<Secret, Failure> {

@@ -177,7 +177,9 @@ impl Component for ClusterReports {
     }
 
     fn on_cluster(&self, agent: &AgentName) {
-        if let Some(view) = self.view().filter(|_| self.agents.get(agent).is_some()) {
+        if self.agents.get(agent).is_some()
+            && let Some(view) = self.view()
+        {
             view.mark(agent);
         }
     }

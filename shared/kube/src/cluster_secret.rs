@@ -60,7 +60,10 @@ pub fn agent(secret: &Secret) -> Option<AgentName> {
 /// a URL of its own, because no other can be managed directly.
 pub fn candidate(secret: &Secret) -> Option<AgentName> {
     let name = secret.labels().get(label::CANDIDATE_AGENT)?;
-    AgentName::new(name.as_str()).ok().filter(|_| entry(secret, "server").is_some_and(can_keep_url))
+    if !can_keep_url(entry(secret, "server")?) {
+        return None;
+    }
+    AgentName::new(name.as_str()).ok()
 }
 
 pub fn agent_or_candidate(secret: &Secret) -> Option<AgentName> {

@@ -77,12 +77,16 @@ pub(super) fn find<'a>(
         return Err(Failure::new(format!("the name {agent} is taken by Secret {}", other.name_any()))
             .remedy("choose another name"));
     }
-    if let Some(twin) = matching.find(|twin| twin.name_any() != name).filter(|_| wanted.is_some()) {
+    if wanted.is_some()
+        && let Some(twin) = matching.find(|twin| twin.name_any() != name)
+    {
         return Err(Failure::new(format!("Secrets {name} and {} both match --cluster", twin.name_any()))
             .remedy("give the cluster's URL, or delete the Secret that is not used"));
     }
     // A team that may add clusters to its project chooses their names and labels, and must not get an agent by that.
-    if let Some(project) = entry(found, "project").filter(|_| wanted.is_none()) {
+    if wanted.is_none()
+        && let Some(project) = entry(found, "project")
+    {
         return Err(Failure::new(format!("Secret {name} of the project {project} has the name {agent}"))
             .remedy(
                 "if the agent is for that cluster, name it with --cluster; otherwise choose another name",

@@ -182,7 +182,9 @@ impl Candidates {
             return differing(["has never been compared at the control plane".to_owned()], None);
         };
         let inventory = &self.outbound.inventory;
-        if let Some(redis) = self.redis.as_ref().filter(|_| cluster.applies_any()) {
+        if cluster.applies_any()
+            && let Some(redis) = &self.redis
+        {
             let namespace = Some(original.namespace()).filter(|it| *it != inventory.mapping().namespace);
             today.manifests = redis.manifest_digests(namespace, original.name()).await;
             cluster.manifests = manifests;

@@ -29,9 +29,9 @@ const PROBE_FACTOR: u32 = 3;
 /// Whether the controller obeys `skip-reconcile` on a cluster Secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Skipping {
-    /// Its version does, or no controller runs in a pod.
+    /// The controller's version can skip a cluster, or no controller runs in a pod.
     Known,
-    /// Its image names no version, so it has to be tried.
+    /// The controller's image names no version, so a [`Probe`] has to find out.
     Unknown,
 }
 
