@@ -24,7 +24,7 @@ use tiphys_sync::backend::Error;
 use tiphys_sync::redis::Redis;
 use tiphys_sync::session::topic::{Outcome, Topic};
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::outbound::Outbound;
@@ -32,11 +32,9 @@ use super::spec::to_local::to_local;
 use crate::component::{Component, ResourceChange};
 
 /// How long one request waits for Argo CD. A comparison that takes longer goes on, and a later request gets its result.
-const COMPARISON_TIMEOUT: Duration = Duration::from_secs(15);
+const WAIT_PER_REQUEST: Duration = Duration::from_secs(15);
 /// How long a preview stays after the last request for it has begun.
-const PREVIEW_LIFETIME: Duration = COMPARISON_TIMEOUT.saturating_mul(2);
-/// The time between two looks at the informer's state of a preview.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const PREVIEW_LIFETIME: Duration = WAIT_PER_REQUEST.saturating_mul(2);
 /// The time between two attempts to remove the Applications that are left.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -51,6 +49,8 @@ pub(super) struct Candidate {
     previews: Mutex<BTreeMap<ResourceKey, OpenPreview>>,
     /// Is notified when there may be Applications to remove.
     needs_removal: Notify,
+    /// Wakes all requests that wait for a comparison.
+    preview_changed: Notify,
 }
 
 struct OpenPreview {
@@ -68,6 +68,7 @@ impl Component for Candidate {
     fn on_resource(&self, change: &ResourceChange<'_>) {
         if change.kind == Kind::Application && self.is_temporary(change.change.object()) {
             self.needs_removal.notify_one();
+            self.preview_changed.notify_waiters();
         }
     }
 
@@ -119,6 +120,7 @@ impl Candidate {
             is_candidate: AtomicBool::new(false),
             previews: Mutex::default(),
             needs_removal: Notify::new(),
+            preview_changed: Notify::new(),
         }
     }
 
@@ -242,26 +244,27 @@ impl Candidate {
         wanted.annotate(annotation::REFRESH, if self.renders { "hard" } else { "normal" });
         self.open_preview(&key, wanted).await?;
 
-        let deadline = Instant::now() + COMPARISON_TIMEOUT;
-        while Instant::now() < deadline {
-            let Some(found) = self.applications().get(&key).filter(|found| is_preview(found)) else { break };
+        let Ok(Some((compared, comparison))) = timeout(WAIT_PER_REQUEST, self.until_compared(&key)).await else {
+            return Ok(Answer::Pending);
+        };
+        let manifests =
+            if comparison.applies_any() { self.manifests(&key).await } else { ManifestDigests::new() };
+        self.previews.lock().remove(&key);
+        self.remove(&key).await?;
+        Ok(Answer::Compared { status: compared.parse_status(&[]).unwrap_or_default(), manifests })
+    }
+
+    /// Waits until Argo CD has compared a preview, and returns it with the result. Returns `None` if the preview is gone.
+    async fn until_compared(&self, key: &ResourceKey) -> Option<(Arc<Object>, Comparison)> {
+        loop {
+            let changed = self.preview_changed.notified();
+            let found = self.applications().get(key).filter(|found| is_preview(found))?;
             let comparison = Comparison::of(&Application::of(&found).status());
             if let Some(comparison) = comparison {
-                let manifests = if comparison.applies_any() {
-                    self.manifests(&key).await
-                } else {
-                    ManifestDigests::new()
-                };
-                self.previews.lock().remove(&key);
-                self.remove(&key).await?;
-                return Ok(Answer::Compared {
-                    status: found.parse_status(&[]).unwrap_or_default(),
-                    manifests,
-                });
+                return Some((found, comparison));
             }
-            sleep(POLL_INTERVAL).await;
+            changed.await;
         }
-        Ok(Answer::Pending)
     }
 
     /// Makes sure that the cluster has this preview. One that is not known to be the same is replaced.
