@@ -32,7 +32,8 @@ pub struct AgentSession {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Preview {
-    /// True if the cluster's Argo CD has not compared the Application yet. The request should then be repeated.
+    /// True if the cluster's Argo CD has not compared the Application yet. The request should then be repeated. The differences
+    /// have the obstacle, if that is known.
     pub is_pending: bool,
     /// What the cluster's Argo CD would do otherwise, the worst first.
     pub differences: Vec<String>,

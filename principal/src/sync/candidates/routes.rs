@@ -196,6 +196,7 @@ impl Candidates {
             return differing(differences, Some(rendering_gaps::lacking_plugin(&agent.name)));
         }
         let notices = rendering_gaps::notices(inventory, agent, original, &reported);
-        differing(differences, notices.into_iter().find_map(|(_, text)| Some(text?.message)))
+        let cause = notices.into_iter().find_map(|(_, text)| Some(text?.message));
+        Preview { is_pending: cluster.lacks_repo_server(), ..differing(differences, cause) }
     }
 }

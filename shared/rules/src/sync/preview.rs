@@ -20,6 +20,8 @@ use super::ownership::{self, Decision};
 const PREVIEW: &str = "tiphys.io/preview-of";
 /// The types of the conditions that take the place of a comparison.
 const ERRORS: [&str; 3] = [COMPARISON_ERROR, INVALID_SPEC, "UnknownError"];
+/// Stands in the error of a controller that cannot reach its repo-server.
+const NO_REPO_SERVER: &str = "code = Unavailable desc = connection error";
 
 /// Turns the copy that an Application would get into its preview, which can neither deploy nor delete anything. It keeps the
 /// copy's name, because Argo CD recognises its resources by that.
@@ -96,6 +98,11 @@ impl Comparison {
             effects.insert(name, effect);
         }
         Some(Self { error, has_plugin: status.has_plugin(), effects, manifests: ManifestDigests::new() })
+    }
+
+    /// Returns true if the controller could not reach its repo-server, which is usual just after an installation.
+    pub fn lacks_repo_server(&self) -> bool {
+        self.error.as_ref().is_some_and(|error| error.contains(NO_REPO_SERVER))
     }
 
     /// Returns true if a sync would create or change a resource.

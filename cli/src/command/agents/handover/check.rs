@@ -33,13 +33,6 @@ const SETTINGS: &str = "settings";
 /// How long the cluster's Argo CD may take for one Application. For the first ones, it also has to read the whole cluster.
 const COMPARISON_TIMEOUT: Duration = Duration::from_mins(3);
 
-/// Returns true if a controller could not reach its repo-server, which is usual on a cluster just after the installation.
-fn lacks_repo_server(preview: &Preview) -> bool {
-    let is_unreachable =
-        |difference: &String| difference.contains("code = Unavailable desc = connection error");
-    preview.differences.iter().any(is_unreachable)
-}
-
 /// Checks a value of `--accept`. One without a slash would match no Application or, as `*`, the settings as well.
 pub(super) fn parse_accepted(text: &str) -> Result<String, String> {
     if text == SETTINGS || text.contains('/') {
@@ -227,7 +220,10 @@ impl Previewer<'_> {
         let look = async || {
             let connection = Arc::clone(&*self.connection.lock().await);
             let missing = match connection.client.post_once::<Preview>(&path, None::<&()>).await {
-                Ok(preview) if preview.is_pending && began.elapsed() > COMPARISON_TIMEOUT => {
+                Ok(preview) if preview.is_pending && began.elapsed() <= COMPARISON_TIMEOUT => {
+                    format!("the cluster's Argo CD to compare {}", qualified_name(application))
+                }
+                Ok(preview) if preview.is_pending && preview.differences.is_empty() => {
                     return Ok(Awaited::Done(Preview {
                         is_pending: true,
                         differences: vec!["is not compared by the cluster's Argo CD".to_owned()],
@@ -236,12 +232,6 @@ impl Previewer<'_> {
                             application.namespace()
                         )),
                     }));
-                }
-                Ok(preview) if preview.is_pending => {
-                    format!("the cluster's Argo CD to compare {}", qualified_name(application))
-                }
-                Ok(preview) if lacks_repo_server(&preview) && began.elapsed() <= COMPARISON_TIMEOUT => {
-                    "Argo CD's repo-server to answer".to_owned()
                 }
                 Ok(preview) => return Ok(Awaited::Done(preview)),
                 Err(error) if may_be_restart(&error) => {

@@ -98,3 +98,15 @@ fn removal_waits_for_sync_and_runs_no_hook() {
     assert!(last.metadata.finalizers.iter().flatten().next().is_none());
     assert_eq!(remove(&last), Decision::Delete);
 }
+
+#[test]
+fn only_unreachable_repo_server_is_worth_waiting_for() {
+    for (message, expected) in [
+        ("rpc error: code = Unavailable desc = connection error: desc = \"transport: Error while dialing\"", true),
+        ("rpc error: code = Unknown desc = authentication required", false),
+    ] {
+        let conditions = json!([{"type": COMPARISON_ERROR, "message": message}]);
+        let failed = comparison(&json!({"sync": {"status": "Unknown"}, "conditions": conditions})).unwrap();
+        assert_eq!(failed.lacks_repo_server(), expected, "{message}");
+    }
+}
