@@ -61,7 +61,7 @@ impl Renderer for SyncTopic {
         let hold = self.hold(key, item, object)?;
         let event_kind = event_kind(item, kind.mode_at(self.agent.mode), object);
         let mut payload = self.payload(kind, item, object, &hold);
-        if self.agent.is_tiphys() && self.may_create_copy(kind, &event_kind, object) {
+        if self.agent.is_tiphys() && self.agent.mode == Mode::Managed && kind == Kind::Application && may_create_copy(item, object) {
             self.add_first_status(&mut payload, object);
         }
 
@@ -139,22 +139,6 @@ impl Renderer for SyncTopic {
 }
 
 impl SyncTopic {
-    /// Returns true if the agent is likely to create its copy from this event.
-    ///
-    /// After a handover, that holds for updates too, until the cluster has reported a status. A pending refresh, for example, is
-    /// sent as an update.
-    fn may_create_copy(&self, kind: Kind, event_kind: &EventKind, original: &Object) -> bool {
-        match event_kind {
-            EventKind::Create => true,
-            EventKind::SpecUpdate => {
-                kind == Kind::Application
-                    && self.sync.inventory.mapping().clusters.was_direct(&self.agent.name)
-                    && is_compared_at_control_plane(original)
-            }
-            _ => false,
-        }
-    }
-
     /// Adds the status with which the copy of an Application begins.
     ///
     /// Argo CD offers rollbacks to the entries of the history, so they move with an Application to another cluster. After a
@@ -388,6 +372,17 @@ fn distinct_id(
         Item::Delete(_) | Item::Operation(_) | Item::Terminate(_) | Item::Withdraw(_) => {
             EventId(format!("{id}_{}", item.label()))
         }
+    }
+}
+
+/// Returns true if the agent is likely to create its copy of an Application from this item.
+///
+/// A pending refresh can overtake the first state. And while the status is the control plane's own, the cluster has reported none.
+fn may_create_copy(item: &Item<Outgoing>, original: &Object) -> bool {
+    match item {
+        Item::State { created: true, .. } | Item::Request(_) => true,
+        Item::State { created: false, .. } => is_compared_at_control_plane(original),
+        Item::Delete(_) | Item::Operation(_) | Item::Withdraw(_) | Item::Terminate(_) => false,
     }
 }
 

@@ -434,11 +434,15 @@ async fn deletion_of_refused_application_ends() {
 async fn new_copy_has_history_of_its_original() {
     let stage = Stage::managed().await;
     let history = json!([{"id": 3, "revision": "abc", "deployedAt": "2026-01-01T00:00:00Z"}]);
-    let mut moved = application_with("moved", &[]);
-    moved.data["status"] = json!({"sync": {"status": "Synced"}, "history": history});
-    stage.originals().create(&PostParams::default(), &moved).await.unwrap();
-    let copy = Fleet::until_is(&stage.copies(), "moved", "the copy", |_| true).await;
-    assert_eq!(copy.data["status"], json!({ "history": history }));
+    for (name, refresh) in [("moved", None), ("refreshed", Some("normal"))] {
+        let mut moved = application_with(name, &[]);
+        let refresh = refresh.map(|word| ("argocd.argoproj.io/refresh".to_owned(), word.to_owned()));
+        moved.metadata.annotations.get_or_insert_default().extend(refresh);
+        moved.data["status"] = json!({"sync": {"status": "Synced"}, "history": history});
+        stage.originals().create(&PostParams::default(), &moved).await.unwrap();
+        let copy = Fleet::until_is(&stage.copies(), name, "the copy", |_| true).await;
+        assert_eq!(copy.data["status"], json!({ "history": history }), "{name}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
