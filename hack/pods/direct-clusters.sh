@@ -9,7 +9,7 @@ source hack/pods/argocd-views.sh
 reaches_api_server() { hub exec deployment/argocd-server -- nc -w 3 10.99.0.1 "${server##*:}" -e true; }
 
 close_api_server() {
-  has_own_network || { echo "pods.sh: SKIPPED: only the nodes of hack/kube.sh can be shut out of an API server" >&2 && return; }
+  require_own_network
   reaches_api_server
   # The control plane's pods arrive with the address of their node.
   iptables --append INPUT --source "$principal" --protocol tcp --dport "${server##*:}" --jump REJECT --reject-with tcp-reset

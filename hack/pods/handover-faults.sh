@@ -142,7 +142,7 @@ step_agent() { interrupt_at agent checking restored copying removing; }
 step_principal() { interrupt_at principal checking restored skipped removing copying; }
 
 step_link() {
-  has_own_network || { echo "pods.sh: SKIPPED: only the link between nodes of hack/kube.sh can be cut" >&2 && return; }
+  require_own_network
   interrupt_at link skipped restored
 }
 

@@ -148,4 +148,8 @@ is_refused() { # PATTERN COMMAND...
 }
 
 # With the nodes of hack/kube.sh, the script has a network namespace of its own, whose bridge and firewall it may change.
-has_own_network() { [[ $server == https://10.99.0.1:* ]] && ip link show nodes >/dev/null 2>&1; }
+require_own_network() {
+  [[ $server == https://10.99.0.1:* ]] && ip link show nodes >/dev/null 2>&1 && return
+  echo "pods.sh: this step changes a firewall, so it needs the nodes of hack/kube.sh" >&2
+  return 1
+}
