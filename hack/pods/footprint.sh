@@ -24,8 +24,8 @@ are_all_synced() {
 }
 
 follow first-cluster 'Before'
-# Argo CD's default, in the place of the short interval of the tests' image.
-hub patch configmap argocd-cm --patch '{"data": {"timeout.reconciliation": "120s"}}'
+# This replaces the short interval of the tests' image. Argo CD's default of 120s would not be sent to the cluster.
+hub patch configmap argocd-cm --patch '{"data": {"timeout.reconciliation": "121s"}}'
 follow first-cluster '[123]\.'
 
 step "20 Applications with 30 resources each"
