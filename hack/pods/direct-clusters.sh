@@ -6,13 +6,15 @@ source hack/pods/direct-fixture.sh
 source hack/pods/move-probes.sh
 source hack/pods/argocd-views.sh
 
-reaches_api_server() { hub exec deployment/argocd-server -- nc -w 3 10.99.0.1 "${server##*:}" -e true; }
+reaches_api_server() {
+  local address=${server#https://}
+  hub exec deployment/argocd-server -- nc -w 3 "${address%:*}" "${address##*:}" -e true
+}
 
 close_api_server() {
-  require_own_network
   reaches_api_server
   # The control plane's pods arrive with the address of their node.
-  iptables --append INPUT --source "$principal" --protocol tcp --dport "${server##*:}" --jump REJECT --reject-with tcp-reset
+  cluster_firewall --insert INPUT --source "$principal" --protocol tcp --dport "${server##*:}" --jump REJECT --reject-with tcp-reset
   is_refused 'terminated with exit code' reaches_api_server
 }
 

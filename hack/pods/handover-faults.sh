@@ -59,8 +59,19 @@ stop_pods() { # SIDE DEPLOYMENT
   kill -CONT "$mover"
 }
 
-# Isolated ports of the bridge reach the API servers, but not each other. So the cluster loses the principal and Git, without notice.
-isolate_nodes() { bridge link set dev node-0 isolated "$1" && bridge link set dev node-1 isolated "$1"; } # on|off
+# The cluster loses the principal and Git, without notice.
+isolate_nodes() { # on|off
+  local action=--delete
+  [ "$1" = off ] || action=--insert
+  if [ "${NODES:-}" = kind ]; then
+    cluster_firewall --table raw "$action" PREROUTING --source "$principal" --jump DROP
+  else
+    # Isolated ports of the bridge reach the API servers, but not each other.
+    require_own_network
+    bridge link set dev node-0 isolated "$1"
+    bridge link set dev node-1 isolated "$1"
+  fi
+}
 
 begin_fault() { # FAULT
   case $1 in
@@ -141,10 +152,7 @@ step_kill() { interrupt_at kill checking restored saved removing skipped unskipp
 step_agent() { interrupt_at agent checking restored copying removing; }
 step_principal() { interrupt_at principal checking restored skipped removing copying; }
 
-step_link() {
-  require_own_network
-  interrupt_at link skipped restored
-}
+step_link() { interrupt_at link skipped restored; }
 
 step_busy() {
   step "busy: the handover waits for a running sync"

@@ -153,3 +153,13 @@ require_own_network() {
   echo "pods.sh: this step changes a firewall, so it needs the nodes of hack/kube.sh" >&2
   return 1
 }
+
+# Runs iptables where the cluster's API server listens. With kind, that is the container of its node.
+cluster_firewall() { # ARGUMENT...
+  if [ "${NODES:-}" = kind ]; then
+    docker exec "$(edge get nodes --output 'jsonpath={.items[0].metadata.name}')" iptables "$@"
+  else
+    require_own_network
+    iptables "$@"
+  fi
+}
