@@ -244,7 +244,8 @@ impl Candidate {
         wanted.annotate(annotation::REFRESH, if self.renders { "hard" } else { "normal" });
         self.open_preview(&key, wanted).await?;
 
-        let Ok(Some((compared, comparison))) = timeout(WAIT_PER_REQUEST, self.until_compared(&key)).await else {
+        let Ok(Some((compared, comparison))) = timeout(WAIT_PER_REQUEST, self.until_compared(&key)).await
+        else {
             return Ok(Answer::Pending);
         };
         let manifests =

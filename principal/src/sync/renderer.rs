@@ -61,7 +61,11 @@ impl Renderer for SyncTopic {
         let hold = self.hold(key, item, object)?;
         let event_kind = event_kind(item, kind.mode_at(self.agent.mode), object);
         let mut payload = self.payload(kind, item, object, &hold);
-        if self.agent.is_tiphys() && self.agent.mode == Mode::Managed && kind == Kind::Application && may_create_copy(item, object) {
+        if self.agent.is_tiphys()
+            && self.agent.mode == Mode::Managed
+            && kind == Kind::Application
+            && may_create_copy(item, object)
+        {
             self.add_first_status(&mut payload, object);
         }
 

@@ -102,7 +102,10 @@ fn removal_waits_for_sync_and_runs_no_hook() {
 #[test]
 fn only_unreachable_repo_server_is_worth_waiting_for() {
     for (message, expected) in [
-        ("rpc error: code = Unavailable desc = connection error: desc = \"transport: Error while dialing\"", true),
+        (
+            "rpc error: code = Unavailable desc = connection error: desc = \"transport: Error while dialing\"",
+            true,
+        ),
         ("rpc error: code = Unknown desc = authentication required", false),
     ] {
         let conditions = json!([{"type": COMPARISON_ERROR, "message": message}]);
