@@ -3,7 +3,7 @@
 use tiphys_kube::cluster_secret::{Cluster, is_skipped};
 use tiphys_model::Object;
 use tiphys_model::argocd::overlay::split;
-use tiphys_model::argocd::{AGENT_ERROR, Application, INVALID_SPEC, WAITING_FOR_DEPENDENCY};
+use tiphys_model::argocd::{AGENT_ERROR, Application, Condition, INVALID_SPEC, WAITING_FOR_DEPENDENCY};
 use tiphys_model::text::counted;
 use tiphys_principal::routing::is_compared_at_control_plane;
 use tokio::time::sleep;
@@ -123,10 +123,22 @@ async fn finish(cluster: &MovingCluster<'_>) -> Result<(), Failure> {
 
     until_config(cluster).await?;
     cluster.say(&format!("handed over, with {}", counted(count, "Application")));
+    warn_of_errors(cluster);
     if credentials::saved_credentials(cluster.site, agent).await?.is_some() {
         cluster.say(&format!("go back with `tiphys agent handback {agent}`, or end with `tiphys agent drop-credentials {agent}`"));
     }
     Ok(())
+}
+
+/// A comparison can fail although the check has passed, as when Git refuses so many requests at once.
+fn warn_of_errors(cluster: &MovingCluster<'_>) {
+    let mut failing = cluster.list_applications(&[]);
+    failing.retain(|application| Application::of(application).conditions().any(Condition::is_error));
+    if let Some(failing) = some_of(&failing) {
+        cluster.say(&format!(
+            "warning: the cluster reports an error for {failing}: see `tiphys apps --problems`"
+        ));
+    }
 }
 
 /// Waits until the cluster Secret has a `config` again, and warns if that is not the one for the resource proxy.
