@@ -91,10 +91,18 @@ impl Regarding {
     }
 }
 
+/// Decides which Events are dropped first when many wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Importance {
+    Routine,
+    Normal,
+    Warning,
+}
+
 /// The content of a Kubernetes Event, without the object that it is about.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    is_warning: bool,
+    importance: Importance,
     reason: &'static str,
     action: &'static str,
     note: String,
@@ -105,12 +113,18 @@ impl Event {
     /// Makes an Event of type `Normal`. `reason` and `action` are in camel case. `note` is the message for users. It may
     /// contain text from a peer, because control characters are removed and it is cut to length.
     pub fn normal(reason: &'static str, action: &'static str, note: &str) -> Self {
-        Self { is_warning: false, reason, action, note: clean(note), is_step: false }
+        Self { importance: Importance::Normal, reason, action, note: clean(note), is_step: false }
     }
 
     /// Makes an Event of type `Warning`, for something on which a user may have to act.
     pub fn warning(reason: &'static str, action: &'static str, note: &str) -> Self {
-        Self { is_warning: true, ..Self::normal(reason, action, note) }
+        Self { importance: Importance::Warning, ..Self::normal(reason, action, note) }
+    }
+
+    /// Makes a [step](Self::into_step) of type `Normal` that one commit can cause on every Application of a fleet. It is dropped
+    /// before it would delay the others.
+    pub fn routine(reason: &'static str, action: &'static str, note: &str) -> Self {
+        Self { importance: Importance::Routine, ..Self::normal(reason, action, note).into_step() }
     }
 
     /// Marks this Event as one step of a sequence, so that a later step with the same reason does not replace it in the
@@ -136,7 +150,7 @@ pub struct Limits {
     pub burst: u32,
     /// The delay between two writes once the burst is used up.
     pub interval: Duration,
-    /// How many Events may wait in the queue. Those of type `Normal` are dropped once it is half full.
+    /// How many Events may wait in the queue. Those of type `Normal` are dropped once it is half full, and routine ones at a tenth.
     pub waiting: usize,
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use indexmap::IndexMap;
 use tokio::time::Instant;
 
-use super::{Event, Limits, Regarding};
+use super::{Event, Importance, Limits, Regarding};
 
 /// Identifies repetitions of an Event: those with the same key are merged.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -43,10 +43,14 @@ impl Queue {
         Self { limits, waiting: IndexMap::new(), written: BTreeMap::new(), limited_until: None }
     }
 
-    /// Adds an Event, or replaces the one with the same key. Returns false if it is dropped, because the queue is full, or
-    /// half full and the Event is no warning.
+    /// Adds an Event, or replaces the one with the same key. Returns false if it is dropped, because the queue is too full
+    /// for its importance.
     pub(super) fn put(&mut self, key: Key, event: Event) -> bool {
-        let room = if event.is_warning { self.limits.waiting } else { self.limits.waiting / 2 };
+        let room = match event.importance {
+            Importance::Routine => self.limits.waiting / 10,
+            Importance::Normal => self.limits.waiting / 2,
+            Importance::Warning => self.limits.waiting,
+        };
         if self.waiting.len() >= room && !self.waiting.contains_key(&key) {
             return false;
         }

@@ -18,7 +18,7 @@ use tiphys_model::AgentName;
 use tiphys_model::argocd::label;
 use tokio::time::Instant;
 
-use super::{Event, Key, ObjectRef, Regarding};
+use super::{Event, Importance, Key, ObjectRef, Regarding};
 use crate::client::is_not_found;
 use crate::cluster_secret;
 
@@ -125,7 +125,9 @@ impl Writer {
         let mut made = KubeEvent {
             action: Some(event.action.to_owned()),
             reason: Some(event.reason.to_owned()),
-            type_: Some(if event.is_warning { "Warning" } else { "Normal" }.to_owned()),
+            type_: Some(
+                if event.importance == Importance::Warning { "Warning" } else { "Normal" }.to_owned(),
+            ),
             note: Some(event.note.clone()),
             event_time: Some(MicroTime(now)),
             reporting_controller: Some(self.reporter.to_owned()),
