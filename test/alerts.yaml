@@ -221,11 +221,13 @@ tests:
       - {series: 'tiphys_rollout_step_timestamp_seconds{rollout="old"}', values: -90000x60}
       - {series: 'tiphys_rollout_state{rollout="young",state="progressing"}', values: 1x60}
       - {series: 'tiphys_rollout_step_timestamp_seconds{rollout="young"}', values: 0x60}
+      - {series: 'tiphys_rollout_approval_due{rollout="young",wave="canary",approver="qa"}', values: _x10 1x50}
     promql_expr_test:
       - {expr: *firing, eval_time: 4m, exp_samples: []}
       - expr: *firing
         eval_time: 30m
         exp_samples:
+          - {labels: '{alertname="TiphysRolloutApprovalDue",rollout="young",wave="canary",approver="qa"}', value: 1}
           - {labels: '{alertname="TiphysRolloutNotReady",rollout="typo"}', value: 1}
           - {labels: '{alertname="TiphysRolloutRejected",rollout="bad"}', value: 1}
           - {labels: '{alertname="TiphysRolloutStuck",rollout="old"}', value: 1}

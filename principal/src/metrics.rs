@@ -8,6 +8,7 @@ mod argocd;
 mod counters;
 mod family;
 mod fleet;
+mod problems;
 mod resources;
 mod sync_counts;
 
@@ -25,6 +26,7 @@ pub use self::argocd::ExportedLabels;
 pub(crate) use self::argocd::{ArgoCdSource, register_argocd};
 pub(crate) use self::counters::Counters;
 pub(crate) use self::fleet::{register_argocd_problems, register_roster};
+pub(crate) use self::problems::register_problems;
 pub(crate) use self::resources::Verb;
 pub(crate) use self::sync_counts::{LastSync, SyncCounts};
 

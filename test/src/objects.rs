@@ -8,6 +8,7 @@ pub fn resource(kind: &str) -> ApiResource {
     let (group, version) = match kind {
         "Application" | "ApplicationSet" | "AppProject" => ("argoproj.io", "v1alpha1"),
         "Deployment" => ("apps", "v1"),
+        "Job" => ("batch", "v1"),
         "RoleBinding" => ("rbac.authorization.k8s.io", "v1"),
         _ => ("", "v1"),
     };

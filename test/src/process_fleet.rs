@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::ensure;
 use kube::Client;
+use tiphys_model::rendering::Rendering;
 
 use crate::argocd::{ArgoCd, REDIS_PASSWORD, settings};
 use crate::chaos::proxy::{Climate, Proxy};
@@ -47,6 +48,7 @@ impl ProcessFleet {
         directory: &Path,
         names: &[impl AsRef<str>],
         mapping: Mapping,
+        rendering: Rendering,
     ) -> anyhow::Result<Self> {
         let mut control = ControlPlane::start(servers).await?;
         rollouts::install_crds(&control.client()).await?;
@@ -61,7 +63,7 @@ impl ProcessFleet {
         let agent_port = free_port()?;
         let proxy_port = free_port()?;
         let redis_port = free_port()?;
-        let options = [
+        let common = [
             "--metrics-login=remote",
             &format!("--destination-based-mapping={}", matches!(mapping, Mapping::ByDestination)),
             &format!("--listen-port={agent_port}"),
@@ -70,13 +72,25 @@ impl ProcessFleet {
             &format!("--redis-server-address={redis}"),
             &format!("--redis-password={REDIS_PASSWORD}"),
         ];
+        let renderer = format!("--repo-server-address={repo_server}");
+        let mut options = common.to_vec();
+        if rendering == Rendering::ControlPlane {
+            options.extend(["--repo-server-agents=*", "--repo-server-plaintext", &renderer]);
+        }
         let principal = Principal::start("principal", binary, &control, &options).await?;
         control.address = principal.address;
 
         let mut clusters = Vec::new();
         for name in names {
-            let cluster =
-                ManagedCluster::start(binary, directory, name.as_ref(), mapping, &control, proxy_port);
+            let cluster = ManagedCluster::start(
+                binary,
+                directory,
+                name.as_ref(),
+                mapping,
+                rendering,
+                &control,
+                proxy_port,
+            );
             clusters.push(cluster.await?);
         }
         argocd.applicationset_controller(&repo_server)?;
@@ -91,6 +105,7 @@ impl ManagedCluster {
         directory: &Path,
         name: &str,
         mapping: Mapping,
+        rendering: Rendering,
         control: &ControlPlane,
         proxy_port: u16,
     ) -> anyhow::Result<Self> {
@@ -101,8 +116,16 @@ impl ManagedCluster {
         let mut argocd = ArgoCd::new(directory, name)?;
         argocd.connect_to(cluster.kubeconfig());
         let redis = argocd.redis()?;
-        let repo_server = argocd.repo_server(&redis)?;
-        argocd.application_controller((&repo_server, false), &redis, None)?;
+        let mut rendering_option = String::new();
+        let repo_server = match rendering {
+            Rendering::Cluster => argocd.repo_server(&redis)?,
+            Rendering::ControlPlane => {
+                let port = free_port()?;
+                rendering_option = format!(" --repo-server-port={port}");
+                format!("127.0.0.1:{port}")
+            }
+        };
+        argocd.application_controller((&repo_server, rendering == Rendering::ControlPlane), &redis, None)?;
 
         let link = Proxy::open(Some(control.address), Climate::Mild, fastrand::Rng::new()).await?;
         let mapping = match mapping {
@@ -110,7 +133,9 @@ impl ManagedCluster {
             Mapping::ByDestination => "--destination-based-mapping --allowed-namespaces=* --create-namespace",
         };
         let port = link.address().port();
-        let options = format!("--agent-mode=managed --server-port={port} --redis-addr={redis} {mapping}");
+        let options = format!(
+            "--agent-mode=managed --server-port={port} --redis-addr={redis} {mapping}{rendering_option}"
+        );
         let agent = start_agent(binary, &format!("{name}-agent"), directory, &cluster, &options)?;
         Ok(Self { client: cluster.client(), url, agent, link, argocd })
     }

@@ -147,7 +147,13 @@ impl SyncTopic {
         let key = match self.key(kind, incoming) {
             Ok(key) => key,
             Err(outcome) if incoming.is_deleting() => return self.confirm_absence(incoming, outcome).await,
-            Err(outcome) => return outcome,
+            Err(outcome) => {
+                // Without a copy, no status would tell the control plane.
+                if let Outcome::Refused(reason) = &outcome {
+                    self.outbound.report_failure(&incoming.key(kind), reason);
+                }
+                return outcome;
+            }
         };
         if kind == Kind::Application && self.candidate.holds_back(&key) {
             return Outcome::Retry("this cluster has not been handed over yet".to_owned());

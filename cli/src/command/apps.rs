@@ -36,7 +36,7 @@ pub(super) struct Options {
     /// project, agent, ApplicationSet, chart or image
     #[arg(value_name = "SEARCH")]
     search: Vec<String>,
-    /// List only Applications that are Degraded, Missing, OutOfSync or Progressing for ten minutes, or have an error, stale manifests or a broken child
+    /// List only Applications that are broken, or will not deploy by themselves
     #[arg(long)]
     problems: bool,
     /// List only the Applications of the ApplicationSet with this name, and those without one that have exactly this name

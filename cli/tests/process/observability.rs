@@ -111,7 +111,7 @@ fn alarms_and_runbooks_match() {
     let alarms = alarms();
     let alarms = alarms.as_array().unwrap();
     let named: BTreeSet<&str> = alarms.iter().map(|alarm| alarm["alert"].as_str().unwrap()).collect();
-    assert_eq!((written, named.len()), (named.clone(), 34));
+    assert_eq!((written, named.len()), (named.clone(), 35));
     for alarm in alarms {
         let name = alarm["alert"].as_str().unwrap();
         let anchor = format!("docs/src/runbooks.md#{}", name.to_lowercase());

@@ -16,7 +16,9 @@ use crate::delivery::rollouts::metrics::{RolloutMetrics, register_rollouts};
 use crate::fleet::onboarding::metrics::OnboardingMetrics;
 use crate::fleet::sessions::blocklist;
 use crate::ha::standby::metrics::SiteMetrics;
-use crate::metrics::{ExportedLabels, Metrics, register_argocd, register_argocd_problems, register_roster};
+use crate::metrics::{
+    ExportedLabels, Metrics, register_argocd, register_argocd_problems, register_problems, register_roster,
+};
 use crate::proxies::repo_server::metrics::register_unrendered_parents;
 use crate::routing::clusters::Clusters;
 
@@ -54,6 +56,7 @@ pub fn describe() -> Result<Vec<Description>, Error> {
     register_roster(&catalogue, Vec::new)?;
     register_argocd_problems(&catalogue, Arc::default(), Clusters::default())?;
     register_argocd(&catalogue, &ExportedLabels::default(), None)?;
+    register_problems(&catalogue, None)?;
     register_unrendered_parents(&catalogue, None)?;
     register_runs(&catalogue, Vec::new)?;
     register_rollouts(&catalogue, Arc::default)?;

@@ -184,6 +184,7 @@ impl ControlPlane {
             repositories = inventory.store(Kind::Repository).len(),
             "control plane read"
         );
+        metrics::register_problems(&config.registry, Some(inventory.applications()))?;
         if config.repo_server.is_some() {
             register_unrendered_parents(&config.registry, Some(inventory.applications()))?;
         }

@@ -28,7 +28,7 @@ pub(crate) struct EndedSync {
 
 impl LastSync {
     pub(crate) fn of(object: &Object) -> Self {
-        let OperationTimes { phase, started, finished, is_dry_run } =
+        let OperationTimes { phase, started, finished, is_dry_run, .. } =
             Application::of(object).overview().last_operation.clone();
         let phase = phase.filter(OperationPhase::has_ended);
         let (Some(phase), Some(finished)) = (phase, finished) else {

@@ -2,10 +2,19 @@
 
 use std::sync::Arc;
 
+use tiphys_core::process::clock;
 use tiphys_kube::informer::Store;
-use tiphys_model::{AgentName, Object, ResourceKey};
+use tiphys_model::argocd::diagnosis::{Cause, Diagnosis, diagnose};
+use tiphys_model::argocd::{Application, INVALID_SPEC, label};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::text::without_credentials;
+use tiphys_model::{AgentName, Kind, Object, ResourceKey};
 
-use super::mapping::Mapping;
+use super::clusters::Destination;
+use super::mapping::{Mapping, is_compared_at_control_plane};
+
+/// Stands for the agent of an Application whose destination leads nowhere. Earlier commands need a valid name in every row.
+const NO_AGENT: &str = "unknown";
 
 pub(crate) struct AgentApplications {
     pub(crate) mapping: Mapping,
@@ -14,6 +23,35 @@ pub(crate) struct AgentApplications {
     pub(crate) is_mirror: Box<dyn Fn(&Object) -> bool + Send + Sync>,
     /// Returns why the changes of an Application do not arrive on this agent's cluster.
     pub(crate) hold_reasons: Box<HoldReasons>,
+    /// Returns true if an agent is known to be autonomous.
+    pub(crate) is_autonomous: Box<dyn Fn(&AgentName) -> bool + Send + Sync>,
+    /// Has the status of an Application brought up to date with the facts.
+    pub(crate) review_status: Box<dyn Fn(ResourceKey) + Send + Sync>,
+}
+
+/// An Application that is meant for an agent's cluster, whether or not it gets there.
+#[derive(Clone, Debug)]
+pub(crate) struct Listed {
+    /// The agent need not exist. It is [`NO_AGENT`] if nothing tells which one is meant.
+    pub(crate) agent: AgentName,
+    pub(crate) application: Arc<Object>,
+    /// It is `None` if the Application is deployed.
+    pub(crate) diagnosis: Option<Diagnosis>,
+}
+
+impl Listed {
+    pub(crate) fn new(agent: AgentName, application: Arc<Object>, why_unsent: Option<&str>) -> Self {
+        let diagnosis = diagnose(&application, why_unsent, clock::now());
+        Self { agent, application, diagnosis }
+    }
+
+    pub(crate) fn problem(&self) -> Option<Cause> {
+        self.diagnosis.as_ref().filter(|it| it.is_problem).map(|it| it.cause)
+    }
+
+    pub(crate) fn has_problem(&self) -> bool {
+        self.problem().is_some()
+    }
 }
 
 type HoldReasons = dyn Fn(&AgentName, &Object) -> Vec<String> + Send + Sync;
@@ -32,5 +70,57 @@ impl AgentApplications {
             let is_mirror = (self.is_mirror)(&application);
             Some((self.mapping.agent_running(&application, is_mirror)?, application))
         })
+    }
+
+    /// Returns all Applications with their diagnoses, except for those of clusters without an agent.
+    pub(crate) fn listed(&self) -> impl Iterator<Item = Listed> {
+        self.store.all().into_iter().filter_map(|application| {
+            let (agent, why_unsent) = self.place_of(&application)?;
+            Some(Listed::new(agent, application, why_unsent.as_deref()))
+        })
+    }
+
+    /// Returns the agent that an Application is meant for, and the reason if it is not sent and its status does not say so.
+    fn place_of(&self, application: &Object) -> Option<(AgentName, Option<String>)> {
+        let mapping = &self.mapping;
+        let is_mirror = (self.is_mirror)(application);
+        if let Some(agent) = mapping.agent_running(application, is_mirror) {
+            let is_misplaced = !is_mirror && (self.is_autonomous)(&agent);
+            let why = is_misplaced
+                .then(|| format!("agent {agent} is autonomous: create the Application on its cluster"));
+            return Some((agent, why));
+        }
+
+        let has_secret =
+            |agent: &AgentName| mapping.clusters.has(agent) && !mapping.clusters.is_candidate(agent);
+        let namespace = application.namespace();
+        let of_namespace =
+            AgentName::new(namespace).ok().filter(|agent| !mapping.by_destination && has_secret(agent));
+        let agent = match mapping.clusters.resolve(Application::of(application).spec().destination().json()) {
+            Destination::Agent(named) if has_secret(&named) => of_namespace.or(Some(named)),
+            Destination::Agent(_) | Destination::Nowhere(_) => of_namespace,
+            // In an agent's namespace, the control plane's own controller may never look at it.
+            Destination::Other if of_namespace.is_some() && !is_compared_at_control_plane(application) => {
+                of_namespace
+            }
+            Destination::Other | Destination::Unread => return None,
+        };
+        if mapping.is_synchronised(Kind::Application, application) {
+            let is_invalid = Application::of(application).overview().condition(INVALID_SPEC).is_some();
+            let why = match mapping.destination(application) {
+                Destination::Nowhere(why) if !is_invalid => Some(without_credentials(&why)),
+                Destination::Nowhere(_)
+                | Destination::Agent(_)
+                | Destination::Other
+                | Destination::Unread => None,
+            };
+            return Some((agent.or_else(|| AgentName::new(NO_AGENT).ok())?, why));
+        }
+        let why = if application.label(label::IGNORE_SYNC) == Some("true") {
+            format!("the label {} keeps this Application from its cluster", label::IGNORE_SYNC)
+        } else {
+            format!("the principal does not serve namespace {namespace}: see its --allowed-namespaces")
+        };
+        Some((agent?, Some(why)))
     }
 }

@@ -290,6 +290,14 @@ impl Mapping {
         }
 
         let is_other_cluster = match self.clusters.resolve_after_handovers(named.json()) {
+            Destination::Agent(agent)
+                if self.clusters.has(&agent) && own.as_str() == self.namespace && agent != own =>
+            {
+                return Destination::Nowhere(format!(
+                    "the cluster of agent {agent} gets only the Applications in namespace {agent}: create this one there, or give \
+                     the principal and its agents --destination-based-mapping"
+                ));
+            }
             Destination::Agent(agent) => agent != own && self.clusters.has(&agent),
             // A cluster Secret that has the agent's name but names no agent is probably that of this agent.
             Destination::Other => named.name() != own.as_str(),

@@ -232,6 +232,11 @@ impl SyncTopic {
         if let Some(operation_id) = operation_id {
             payload.annotate(annotation::OPERATION_REQUESTED, operation_id);
         }
+        if matches!(item, Item::Withdraw(_))
+            && let Some(is_removed) = original.annotation(annotation::OPERATION_STATE_REMOVED)
+        {
+            payload.annotate(annotation::OPERATION_STATE_REMOVED, is_removed);
+        }
 
         // argocd-agent would delete and recreate its copy if the original has another UID, as after a failover. It accepts
         // another UID by itself only for Applications.

@@ -17,5 +17,6 @@ pub(crate) mod quiet;
 pub(crate) mod rendering_gaps;
 pub(crate) mod shared_branches;
 pub(crate) mod substitute;
+mod two_owners;
 pub(crate) mod unwritten;
 pub(crate) mod writer;

@@ -32,6 +32,7 @@ pub struct ApplicationList {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ApplicationRow {
+    /// The agent that the Application is meant for. It is `unknown` if the destination leads nowhere, and names no agent.
     pub agent: AgentName,
     /// False if the agent is connected to no principal. The status is then the last known one.
     pub connected: bool,
@@ -46,6 +47,9 @@ pub struct ApplicationRow {
     /// The commit or chart version that `sync` refers to, one for each source, separated by commas. While the cluster is offline
     /// or stalled, it is the last known one. Empty if unknown.
     pub revision: String,
+    /// The cause in one word, such as `Offline` or `AwaitsApproval`, if the Application is broken or will not deploy by itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
     /// The message about a failed comparison or sync, about children with problems, or about a degraded resource.
     pub error: Option<String>,
     /// Why the Application is not `Healthy`: the resources that cause its health, with their messages. If the cluster cannot tell

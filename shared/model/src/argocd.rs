@@ -6,6 +6,7 @@
 
 mod application;
 mod deployed;
+pub mod diagnosis;
 mod operation;
 pub mod overlay;
 mod overview;
@@ -116,6 +117,8 @@ pub mod annotation {
     pub const OPERATION_REQUESTED: &str = "tiphys.io/operation-requested";
     /// For how many seconds the operation that an event starts has waited. A principal sets it on the Application in that event.
     pub const OPERATION_AGE: &str = "tiphys.io/operation-age";
+    /// A principal sets this to `true` on the Application in an event that withdraws an operation, if its state is removed, too.
+    pub const OPERATION_STATE_REMOVED: &str = "tiphys.io/operation-state-removed";
     /// The ID of the last requested operation that this side has started.
     pub const OPERATION_TAKEN: &str = "tiphys.io/operation-taken";
     /// Is set on the copy of an Application whose spec a rollout controls. It has a version, by which the agent refuses

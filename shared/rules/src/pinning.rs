@@ -252,6 +252,11 @@ impl Spec {
             && self.targets.iter().zip(&pinned.targets).all(|(own, other)| own == other || !is_exact(own))
     }
 
+    /// Returns true if both specs use one repository or chart.
+    pub(crate) fn shares_repository_with(&self, other: &Self) -> bool {
+        self.shape.places.iter().any(|place| other.shape.places.contains(place))
+    }
+
     /// Returns true if both specs use one repository or chart, each at another fixed revision.
     pub(crate) fn has_other_revision_than(&self, other: &Self) -> bool {
         self.named_by(self)

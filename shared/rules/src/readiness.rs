@@ -7,7 +7,7 @@ pub(crate) mod evidence;
 
 use jiff::{SignedDuration, Timestamp};
 use tiphys_model::Object;
-use tiphys_model::argocd::overlay::{LocalSync, is_mere_refusal, split};
+use tiphys_model::argocd::overlay::{is_mere_refusal, split};
 use tiphys_model::argocd::{
     self, HealthStatus, OperationPhase, OperationState, ResourceStatus, SyncStatus, annotation,
 };
@@ -207,9 +207,8 @@ impl Status {
         let last_operation = match (status.operation_state(), &overlay.sync) {
             (Some(state), _) if is_mere_refusal(state) => LastOperation::None,
             (Some(state), _) => LastOperation::Reported(Operation::of(state)),
-            (None, Some(LocalSync::Failed(failed))) if !failed.is_only_result => LastOperation::Covered,
-            (None, Some(LocalSync::Queued(_))) => LastOperation::Covered,
-            (None, Some(LocalSync::Failed(_)) | None) => LastOperation::None,
+            (None, Some(local)) if local.covers_last_operation() => LastOperation::Covered,
+            (None, Some(_) | None) => LastOperation::None,
         };
         Self {
             compared: ComparedSpec::of(&status),

@@ -2,18 +2,23 @@
 
 use serde_json::{Value, json};
 use tiphys_model::Object;
+use tiphys_model::argocd::overlay::{LocalSync, Overlay, compose, split};
 
 /// Returns the part of an Application's status that must be equal on both sides once they are at rest.
 ///
 /// All values of `reconciledAt` after the end of the last operation count as the same. An earlier one has to be exact, because
 /// `argocd app wait` would not return if only the cluster had a later one.
 pub(crate) fn promised_status(application: &Object) -> Option<Value> {
-    let mut status = application.parse_status(&[])?;
-    // A sync that has failed at the control plane stays there if the cluster has no result to show in its place.
-    let message = status["operationState"]["message"].as_str().unwrap_or_default();
-    if message.ends_with("(the cluster has no other result)") {
-        status.as_object_mut()?.remove("operationState");
-    }
+    // A sync that has failed at the control plane stays there, with the cluster's last result beneath it. The summary only
+    // repeats conditions. Any other part of an overlay has to be gone at rest.
+    let (reported, overlay) = split(application);
+    let overlay = match overlay.sync {
+        Some(LocalSync::Failed(failed)) if failed.has_later_report => {
+            Overlay { sync: None, summary: None, ..overlay }
+        }
+        Some(_) | None => Overlay { summary: None, ..overlay },
+    };
+    let mut status = compose(&reported, &overlay)?.parse(&[])?;
     // All times are in UTC and have whole seconds, so their texts have their order. An absent time comes first.
     if status["operationState"].is_null()
         || status["reconciledAt"].as_str() > status["operationState"]["finishedAt"].as_str()

@@ -12,6 +12,7 @@ use tiphys_model::{Kind, Mode, Object, ResourceKey};
 use tiphys_rules::late_syncs;
 use tiphys_rules::sync::closed_project::is_closed;
 use tiphys_rules::sync::mirror::{Desired, Refusal};
+use tiphys_rules::sync::operations::WithdrawnState;
 use tiphys_rules::sync::ownership::Decision;
 use tiphys_rules::sync::{annotations, operations, rollout_mark};
 use tiphys_sync::backend::Error;
@@ -59,7 +60,11 @@ impl SyncTopic {
         };
         let Some(operation) = Application::of(object).operation() else {
             let Some(request) = request else { return Outcome::Done };
-            let withdraw = |existing: &Object| Ok(operations::withdraw_operation(existing, request));
+            let state = match object.annotation(annotation::OPERATION_STATE_REMOVED) {
+                Some(_) => WithdrawnState::Removed,
+                None => WithdrawnState::FailedAt(clock::now()),
+            };
+            let withdraw = |existing: &Object| Ok(operations::withdraw_operation(existing, request, state));
             let outcome = self.edit_application(&key, object, withdraw).await;
             // The watch does not report this write, and an earlier status may have made the control plane show the operation.
             if outcome == Outcome::Done {

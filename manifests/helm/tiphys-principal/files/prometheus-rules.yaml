@@ -194,6 +194,15 @@ groups:
           summary: Rollout {{ $labels.rollout }} has rejected a change
           description: Later waves do not get it. Unless it is rolled back, the clusters that have it keep it.
           runbook_url: docs/src/runbooks.md#tiphysrolloutrejected
+      - alert: TiphysRolloutApprovalDue
+        expr: max by (rollout, wave, approver) (tiphys_rollout_approval_due) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: Rollout {{ $labels.rollout }} waits for the approval of {{ $labels.approver }}
+          description: Wave {{ $labels.wave }} is healthy with the change. Later waves get it after the approval.
+          runbook_url: docs/src/runbooks.md#tiphysrolloutapprovaldue
       - alert: TiphysRolloutStuck
         expr: >-
           time() - max by (rollout) (tiphys_rollout_step_timestamp_seconds) > 24 * 3600

@@ -73,11 +73,10 @@ pub(super) fn snapshot(
     let agents = &principal.agents;
     let entry = controller.roster().into_iter().find(|entry| entry.name == *name)?;
     let applications = applications::of_agent(principal, name);
-    let counts = applications.iter().map(AsRef::as_ref).collect::<ApplicationCounts>();
+    let counts = applications.iter().collect::<ApplicationCounts>();
     let is_connected = applications::is_connected(principal, name);
     let listed = applications::worst_first(applications, MAX_APPLICATIONS);
-    let mut rows: Vec<_> =
-        listed.iter().map(|listed| applications::row(name, listed, is_connected)).collect();
+    let mut rows: Vec<_> = listed.iter().map(|listed| applications::row(listed, is_connected)).collect();
     applications::add_hold_reasons(principal, &mut rows);
     let mut problems = agents.recent_errors.recent();
     problems.retain(|problem| problem.agent.as_ref() == Some(name));

@@ -1,11 +1,9 @@
 //! Sync and health status of the agents' Applications.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use serde::Serialize;
 use tiphys_admin::applications::ApplicationRow;
-use tiphys_core::process::clock;
 use tiphys_kube::informer::Change;
 use tiphys_model::argocd::overlay::{Notice, split};
 use tiphys_model::argocd::{
@@ -18,6 +16,7 @@ use tiphys_model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_rules::dependencies;
 
 use crate::component::{Component, ResourceChange};
+use crate::routing::applications::Listed;
 use crate::servers::Principal;
 
 /// The numbers of an agent's Applications, by their status.
@@ -27,8 +26,7 @@ pub(super) struct ApplicationCounts {
     synced: usize,
     out_of_sync: usize,
     degraded: usize,
-    /// The number of Applications that are Degraded, Missing, OutOfSync or Progressing for ten minutes, or have an error, stale
-    /// manifests or a broken child.
+    /// The number of Applications that are broken, or will not deploy by themselves.
     problems: usize,
     /// The number of those problems that say that the state is unknown, because the cluster is offline or stalled.
     unknown: usize,
@@ -47,7 +45,8 @@ impl Component for OverviewReader {
 }
 
 impl ApplicationCounts {
-    fn add(&mut self, application: &Object) {
+    fn add(&mut self, listed: &Listed) {
+        let application = &listed.application;
         self.total += 1;
         match sync_status(application) {
             SyncStatus::Synced => self.synced += 1,
@@ -57,7 +56,7 @@ impl ApplicationCounts {
         if health_status(application) == HealthStatus::Degraded {
             self.degraded += 1;
         }
-        if has_problem(application) {
+        if listed.has_problem() {
             self.problems += 1;
         }
         if overview(application).outage().is_some() {
@@ -66,8 +65,8 @@ impl ApplicationCounts {
     }
 }
 
-impl<'a> FromIterator<&'a Object> for ApplicationCounts {
-    fn from_iter<I: IntoIterator<Item = &'a Object>>(applications: I) -> Self {
+impl<'a> FromIterator<&'a Listed> for ApplicationCounts {
+    fn from_iter<I: IntoIterator<Item = &'a Listed>>(applications: I) -> Self {
         let mut counts = Self::default();
         for application in applications {
             counts.add(application);
@@ -94,10 +93,6 @@ pub(super) fn health_status(application: &Object) -> HealthStatus {
 /// the first comparison.
 pub(super) fn revisions(application: &Object) -> &[String] {
     &overview(application).revisions
-}
-
-pub(super) fn has_problem(application: &Object) -> bool {
-    overview(application).needs_attention(clock::now())
 }
 
 /// Returns the name of the ApplicationSet that owns an Application, if one does.
@@ -151,7 +146,8 @@ fn dependency_message(application: &Object) -> Option<String> {
 }
 
 /// Describes an Application with all that the control plane knows. The module `reasons` asks its cluster for the rest.
-pub(super) fn row(agent: &AgentName, application: &Object, connected: bool) -> ApplicationRow {
+pub(super) fn row(listed: &Listed, connected: bool) -> ApplicationRow {
+    let Listed { agent, application, diagnosis } = listed;
     let overview = overview(application);
     ApplicationRow {
         agent: agent.clone(),
@@ -162,6 +158,7 @@ pub(super) fn row(agent: &AgentName, application: &Object, connected: bool) -> A
         sync: sync_status(application).into(),
         health: health_status(application).into(),
         revision: revisions(application).join(","),
+        problem: listed.problem().map(|cause| <&str>::from(cause).to_owned()),
         error: message(application),
         reason: reason(overview),
         since: overview.since(),
@@ -171,17 +168,23 @@ pub(super) fn row(agent: &AgentName, application: &Object, connected: bool) -> A
         set: set_of(application).map(str::to_owned),
         dependencies: dependency_message(application),
         hold: overview.condition(HELD_BY_ROLLOUT).map(|held| held.message().to_owned()),
-        waiting: Vec::new(),
+        waiting: Vec::from_iter(diagnosis.as_ref().and_then(|it| it.explanation.clone())),
     }
 }
 
-/// Adds to each row why its Application's changes wait.
+/// Adds to each row why its Application's changes wait. The explanation of its diagnosis stays, unless another text has it.
 pub(super) fn add_hold_reasons(principal: &Principal, rows: &mut [ApplicationRow]) {
     let applications = &principal.applications;
     for row in rows {
         let key = ResourceKey::new(Kind::Application, row.namespace.as_str(), row.name.as_str());
         let Some(application) = applications.store.get(&key) else { continue };
-        row.waiting = (applications.hold_reasons)(&row.agent, &application);
+        let mut reasons = (applications.hold_reasons)(&row.agent, &application);
+        let others = || reasons.iter().chain(&row.error).chain(&row.reason).chain(&row.dependencies);
+        row.waiting.retain(|explanation| {
+            !others().any(|other| other.contains(explanation) || explanation.contains(other))
+        });
+        reasons.append(&mut row.waiting);
+        row.waiting = reasons;
         // The agent does not know of a held deletion, and advises creating the dependency that has been deleted with it.
         if application.is_deleting() && split(&application).1.notices.contains_key(&Notice::DeletionHeld) {
             let advice = row.dependencies.take();
@@ -198,29 +201,24 @@ pub(super) fn is_connected(principal: &Principal, agent: &AgentName) -> bool {
 /// Counts the Applications of each agent by their status.
 pub(super) fn count(principal: &Principal) -> BTreeMap<AgentName, ApplicationCounts> {
     let mut counts = BTreeMap::<_, ApplicationCounts>::new();
-    for (agent, application) in principal.applications.all() {
-        counts.entry(agent).or_default().add(&application);
+    for listed in principal.applications.listed() {
+        counts.entry(listed.agent.clone()).or_default().add(&listed);
     }
     counts
 }
 
-pub(super) fn of_agent(principal: &Principal, name: &AgentName) -> Vec<Arc<Object>> {
-    principal
-        .applications
-        .all()
-        .filter(|(agent, _)| agent == name)
-        .map(|(_, application)| application)
-        .collect()
+pub(super) fn of_agent(principal: &Principal, name: &AgentName) -> Vec<Listed> {
+    principal.applications.listed().filter(|listed| listed.agent == *name).collect()
 }
 
 /// Returns at most `limit` Applications: first the degraded ones, then those with other problems, then those that are not
 /// synced, and then the rest.
-pub(super) fn worst_first(mut applications: Vec<Arc<Object>>, limit: usize) -> Vec<Arc<Object>> {
+pub(super) fn worst_first(mut applications: Vec<Listed>, limit: usize) -> Vec<Listed> {
     // `false` sorts before `true`.
-    applications.sort_by_cached_key(|application| {
-        let is_degraded = health_status(application) == HealthStatus::Degraded;
-        let is_synced = sync_status(application) == SyncStatus::Synced;
-        (!is_degraded, !has_problem(application), is_synced)
+    applications.sort_by_cached_key(|listed| {
+        let is_degraded = health_status(&listed.application) == HealthStatus::Degraded;
+        let is_synced = sync_status(&listed.application) == SyncStatus::Synced;
+        (!is_degraded, !listed.has_problem(), is_synced)
     });
     applications.truncate(limit);
     applications
@@ -228,6 +226,8 @@ pub(super) fn worst_first(mut applications: Vec<Arc<Object>>, limit: usize) -> V
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use serde_json::{Value, json};
     use tiphys_model::argocd::{CLUSTER_UNREACHABLE, WAITING_FOR_DEPENDENCY};
 
@@ -238,25 +238,26 @@ mod tests {
         Arc::new(serde_json::from_value(json!({ "metadata": metadata, "status": status })).unwrap())
     }
 
-    fn row_of(application: &Object) -> ApplicationRow {
-        row(&AgentName::new("edge").unwrap(), application, true)
+    fn listed(application: Arc<Object>) -> Listed {
+        Listed::new(AgentName::new("edge").unwrap(), application, None)
     }
 
-    fn applications() -> Vec<Arc<Object>> {
+    fn applications() -> Vec<Listed> {
         let status =
             |sync: &str, health: &str| json!({ "sync": { "status": sync }, "health": { "status": health } });
-        vec![
+        let all = [
             application("fine", status("Synced", "Healthy")),
             application("new", Value::Null),
             application("old", status("OutOfSync", "Healthy")),
             application("broken", status("Synced", "Degraded")),
             application("worst", status("OutOfSync", "Degraded")),
-        ]
+        ];
+        all.map(listed).into()
     }
 
     #[test]
     fn sync_and_health_are_counted_separately() {
-        let counts: ApplicationCounts = applications().iter().map(AsRef::as_ref).collect();
+        let counts: ApplicationCounts = applications().iter().collect();
         assert_eq!(
             counts,
             ApplicationCounts { total: 5, synced: 2, out_of_sync: 2, degraded: 2, problems: 3, unknown: 0 }
@@ -267,13 +268,13 @@ mod tests {
     fn application_of_offline_cluster_is_counted_as_unknown() {
         let offline = application("a", json!({ "conditions": [{ "type": CLUSTER_UNREACHABLE }] }));
         let failing = application("b", json!({ "conditions": [{ "type": "ComparisonError" }] }));
-        let counts: ApplicationCounts = [&*offline, &*failing].into_iter().collect();
+        let counts: ApplicationCounts = [offline, failing].map(listed).iter().collect();
         assert_eq!((counts.problems, counts.unknown), (2, 1));
     }
 
     #[test]
     fn limit_omits_healthy_applications() {
-        let listed: Vec<_> = worst_first(applications(), 4).iter().map(|it| row_of(it)).collect();
+        let listed: Vec<_> = worst_first(applications(), 4).iter().map(|it| row(it, true)).collect();
         let names: Vec<_> = listed.iter().map(|it| it.name.as_str()).collect();
         assert_eq!(names, ["worst", "broken", "old", "new"]);
         assert_eq!((listed[3].sync.as_str(), listed[3].health.as_str()), ("Unknown", "Unknown"));
@@ -293,7 +294,7 @@ mod tests {
     fn healthy_parent_of_broken_child_has_a_problem() {
         let conditions = json!([{ "type": CHILD_WARNING, "message": "web (Degraded)" }]);
         let parent = application("a", json!({ "health": { "status": "Healthy" }, "conditions": conditions }));
-        assert!(has_problem(&parent));
+        assert!(listed(Arc::clone(&parent)).has_problem());
         assert_eq!(message(&parent).as_deref(), Some("web (Degraded)"));
     }
 
@@ -301,8 +302,8 @@ mod tests {
     fn wait_for_a_dependency_is_shown_but_is_no_problem() {
         let conditions = json!([{ "type": WAITING_FOR_DEPENDENCY, "message": "waits for db" }]);
         let waiting = application("a", json!({ "conditions": conditions }));
-        assert!(!has_problem(&waiting));
-        assert_eq!(row_of(&waiting).dependencies.as_deref(), Some("waits for db"));
+        let row = row(&listed(waiting), true);
+        assert_eq!((row.problem, row.dependencies.as_deref()), (None, Some("waits for db")));
     }
 
     #[test]

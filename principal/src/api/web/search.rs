@@ -16,10 +16,11 @@ use tiphys_model::object::ObjectExt as _;
 use tiphys_model::selector::Selector;
 use tiphys_model::{AgentName, Object};
 
-use super::applications::{self, has_problem, health_status, overview, revisions, set_of, sync_status};
+use super::applications::{self, health_status, overview, revisions, set_of, sync_status};
 use super::reasons;
 use crate::endpoint::access::Credentials;
 use crate::endpoint::{Parts, Refused};
+use crate::routing::applications::Listed;
 use crate::servers::Principal;
 
 /// Limit on the groups of Applications that an answer summarises.
@@ -70,12 +71,12 @@ pub(in crate::api) async fn serve(
     Ok(Json(list))
 }
 
-/// Returns the Applications of the agents whose cluster labels match `selector`, each with its agent.
-fn on_selected_clusters(principal: &Principal, selector: &Selector) -> Vec<(AgentName, Arc<Object>)> {
+/// Returns the Applications of the agents whose cluster labels match `selector`.
+fn on_selected_clusters(principal: &Principal, selector: &Selector) -> Vec<Listed> {
     let clusters = &principal.applications.mapping.clusters;
     // The selector is evaluated only once for each agent.
     let mut is_selected = BTreeMap::new();
-    let selected = principal.applications.all().filter(|(agent, _)| {
+    let selected = principal.applications.listed().filter(|Listed { agent, .. }| {
         *is_selected.entry(agent.clone()).or_insert_with(|| selector.matches(&clusters.labels(agent)))
     });
     selected.collect()
@@ -83,26 +84,21 @@ fn on_selected_clusters(principal: &Principal, selector: &Selector) -> Vec<(Agen
 
 /// An Application that matches a search.
 struct Match<'a> {
-    agent: &'a AgentName,
-    application: &'a Object,
-    has_problem: bool,
+    listed: &'a Listed,
     /// The images and deployed revisions by which it was found.
     found_by: Vec<&'a str>,
 }
 
 impl Search {
     /// Filters and sorts `applications`, and returns the requested page of them with totals and groups over all matches.
-    fn list(
-        &self,
-        applications: &[(AgentName, Arc<Object>)],
-        is_connected: impl Fn(&AgentName) -> bool,
-    ) -> ApplicationList {
+    fn list(&self, applications: &[Listed], is_connected: impl Fn(&AgentName) -> bool) -> ApplicationList {
         let mut matches = self.find(applications);
         // Problems come first, and among them those with a known health. Applications of disconnected clusters have an error
         // too, and must not bury those that are known to be broken.
         matches.sort_by_cached_key(|found| {
-            let is_unknown = found.has_problem && health_status(found.application) == HealthStatus::Unknown;
-            (!found.has_problem, is_unknown, found.application.name(), found.agent)
+            let is_unknown = found.listed.has_problem()
+                && health_status(&found.listed.application) == HealthStatus::Unknown;
+            (!found.listed.has_problem(), is_unknown, found.listed.application.name(), &found.listed.agent)
         });
 
         let limit = match self.limit {
@@ -111,14 +107,17 @@ impl Search {
             Some(limit) => limit,
         };
         let page = matches.iter().skip(self.offset).take(limit);
-        let items = page.map(|found| found.row(is_connected(found.agent))).collect();
+        let items = page.map(|found| found.row(is_connected(&found.listed.agent))).collect();
 
         let matches: Vec<_> = matches.iter().collect();
         let (groups, total_groups) = groups(&matches);
         ApplicationList {
             total: matches.len(),
             problems: count_problems(&matches),
-            unknown: matches.iter().filter(|found| overview(found.application).outage().is_some()).count(),
+            unknown: matches
+                .iter()
+                .filter(|found| overview(&found.listed.application).outage().is_some())
+                .count(),
             clusters: count_clusters(&matches),
             items,
             groups,
@@ -127,10 +126,11 @@ impl Search {
     }
 
     /// Returns the Applications that pass all filters of this search.
-    fn find<'a>(&self, applications: &'a [(AgentName, Arc<Object>)]) -> Vec<Match<'a>> {
+    fn find<'a>(&self, applications: &'a [Listed]) -> Vec<Match<'a>> {
         let words = self.search.to_lowercase();
         let mut matches = Vec::new();
-        for (agent, application) in applications {
+        for listed in applications {
+            let Listed { agent, application, .. } = listed;
             let passes = (self.group.is_empty() || self.group == group_of(application))
                 && (self.sync.is_empty()
                     || self.sync.eq_ignore_ascii_case(sync_status(application).as_str()))
@@ -140,9 +140,8 @@ impl Search {
                 continue;
             }
             let Some(found_by) = search_words(agent, application, &words) else { continue };
-            let has_problem = has_problem(application);
-            if has_problem || !self.problems {
-                matches.push(Match { agent, application, has_problem, found_by });
+            if listed.has_problem() || !self.problems {
+                matches.push(Match { listed, found_by });
             }
         }
         matches
@@ -152,7 +151,7 @@ impl Search {
 impl Match<'_> {
     fn row(&self, connected: bool) -> ApplicationRow {
         let matches = self.found_by.iter().map(|&found| found.to_owned()).collect();
-        ApplicationRow { matches, ..applications::row(self.agent, self.application, connected) }
+        ApplicationRow { matches, ..applications::row(self.listed, connected) }
     }
 }
 
@@ -290,17 +289,17 @@ fn split_by<'a, K: Ord>(
 ) -> Vec<(K, Vec<&'a Match<'a>>)> {
     let mut parts = BTreeMap::<_, Vec<_>>::new();
     for &found in matches {
-        parts.entry(key(found.application)).or_default().push(found);
+        parts.entry(key(&found.listed.application)).or_default().push(found);
     }
     parts.into_iter().collect()
 }
 
 fn count_problems(matches: &[&Match]) -> usize {
-    matches.iter().filter(|found| found.has_problem).count()
+    matches.iter().filter(|found| found.listed.has_problem()).count()
 }
 
 fn count_clusters(matches: &[&Match]) -> usize {
-    matches.iter().map(|found| found.agent).collect::<BTreeSet<_>>().len()
+    matches.iter().map(|found| &found.listed.agent).collect::<BTreeSet<_>>().len()
 }
 
 #[cfg(test)]
@@ -327,7 +326,11 @@ mod tests {
         let applications = applications.map(|(agent, name, owners, status)| {
             let metadata = json!({"namespace": "teams", "name": name, "ownerReferences": owners});
             let object = json!({"metadata": metadata, "spec": {"project": "retail"}, "status": status});
-            (AgentName::new(agent).unwrap(), Arc::new(serde_json::from_value(object).unwrap()))
+            Listed::new(
+                AgentName::new(agent).unwrap(),
+                Arc::new(serde_json::from_value(object).unwrap()),
+                None,
+            )
         });
         Search::deserialize(search).unwrap().list(&applications, |agent| agent.as_str() != "north")
     }
@@ -443,7 +446,7 @@ mod tests {
             let status = json!({"sync": {"status": sync, "revision": NEW}, "history": [{"revision": OLD}]});
             let application: Object =
                 serde_json::from_value(json!({"metadata": {}, "status": status})).unwrap();
-            let applications = [(AgentName::new("edge").unwrap(), Arc::new(application))];
+            let applications = [Listed::new(AgentName::new("edge").unwrap(), Arc::new(application), None)];
             let list = Search::default().list(&applications, |_| true);
             assert_eq!(list.groups[0].revisions[0].revision, expected, "{sync}");
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use prometheus::{GaugeVec, Opts};
 use tiphys_core::metrics_table;
 use tiphys_core::process::metrics::{Error, Register, ScrapedGauges};
-use tiphys_rules::rollouts::report::{Accepted, Report, Vote};
+use tiphys_rules::rollouts::report::{Accepted, Report, Vote, WaveState};
 
 const ROLLOUT: &str = "rollout";
 
@@ -59,9 +59,14 @@ pub(crate) fn register_rollouts(
             "1 while a quorum, maxParallel or the no votes of other latecomers keep the accepted change from clusters, else 0",
             &[ROLLOUT],
         )?,
+        gauge(
+            "tiphys_rollout_approval_due",
+            "1 for each approver who has not voted on a change that the clusters of the open wave agree with; absent otherwise",
+            &[ROLLOUT, "wave", "approver"],
+        )?,
     ];
     ScrapedGauges::register(registry, gauges, move |gauges| {
-        let [state, ready, step, votes, clusters, latecomers_waiting] = gauges else { return };
+        let [state, ready, step, votes, clusters, latecomers_waiting, approval_due] = gauges else { return };
         for report in reports().iter() {
             let name = report.name.as_str();
             state.with_label_values(&[name, report.state.into()]).set(1.0);
@@ -72,6 +77,13 @@ pub(crate) fn register_rollouts(
             for wave in report.waves.iter().filter(|wave| !wave.name.is_empty()) {
                 for vote in [Vote::Yes, Vote::Wait, Vote::No] {
                     votes.with_label_values(&[name, &wave.name, vote.into()]).set(wave.count(vote) as f64);
+                }
+            }
+            for wave in
+                report.waves.iter().filter(|wave| report.is_approval_due && wave.state == WaveState::Open)
+            {
+                for approver in wave.approvers.iter().filter(|approver| approver.approved_by.is_none()) {
+                    approval_due.with_label_values(&[name, &wave.name, &approver.name]).set(1.0);
                 }
             }
 

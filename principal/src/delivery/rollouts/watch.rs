@@ -50,6 +50,15 @@ enum Content {
     State(String, Arc<State>),
 }
 
+/// The Applications that a change of the records concerns.
+#[derive(Default)]
+struct Changed {
+    /// Their clusters get another spec.
+    specs: Vec<(AgentName, ResourceKey)>,
+    /// They may wait for something else now.
+    waits: BTreeSet<ResourceKey>,
+}
+
 impl Rollouts {
     /// Waits until the API server has the CRDs, and then watches rollouts and their records for ever.
     pub(super) async fn follow(&self, all: &Components) {
@@ -128,14 +137,17 @@ impl Rollouts {
             .reporting_to(&self.records_status);
         loop {
             let Ok(changes) = reflector.changed().await else { continue };
-            let mut changed = Vec::new();
+            let mut changed = Changed::default();
             {
                 let stored = &mut *self.holds.stored.write();
                 for change in changes {
                     apply(stored, change, &mut changed);
                 }
             }
-            for (agent, key) in changed {
+            for key in changed.waits {
+                (self.applications.review_status)(key);
+            }
+            for (agent, key) in changed.specs {
                 let was_withheld = self.holds.withheld.lock().remove(&(agent.clone(), key.clone()));
                 for component in all.iter() {
                     component.on_hold(&agent, &key, was_withheld);
@@ -180,16 +192,11 @@ impl Rollouts {
     }
 }
 
-/// Applies the change of one record to `stored`, and adds each Application whose cluster gets another spec to
-/// `changed`.
+/// Applies the change of one record to `stored`, and adds the Applications that it concerns to `changed`.
 ///
 /// A deleted record that still holds Applications keeps its content in `stored`, and loses only its metadata. The
 /// writer then creates it again, so that deleting a record releases nothing.
-fn apply(
-    stored: &mut Stored,
-    change: Change<(Arc<ObjectMeta>, Content)>,
-    changed: &mut Vec<(AgentName, ResourceKey)>,
-) {
+fn apply(stored: &mut Stored, change: Change<(Arc<ObjectMeta>, Content)>, changed: &mut Changed) {
     let Change { name, old, new } = change;
     let (metadata, content) = match (new, old) {
         (Some((metadata, content)), _) => (Some(metadata), content),
@@ -216,6 +223,9 @@ fn apply(
 
     match content {
         Content::State(rollout, state) if is_kept => {
+            let entries = stored.records.entries.values().flat_map(|entries| entries.iter());
+            let own = entries.filter(|(_, entry)| entry.rollout == rollout);
+            changed.waits.extend(own.map(|(key, _)| application_key(key)));
             stored.records.states.insert(rollout, state);
         }
         Content::State(rollout, _) => {
@@ -228,20 +238,22 @@ fn apply(
     }
 }
 
-/// Replaces an agent's entries in `stored`, and adds each Application whose entry has another mark than before to
-/// `changed`. The mark is the annotation that the cluster's copy of the Application gets.
-fn replace_entries(
-    stored: &mut Stored,
-    agent: AgentName,
-    new: Arc<Entries>,
-    changed: &mut Vec<(AgentName, ResourceKey)>,
-) {
+/// Converts the key of an entry, which is `NAMESPACE/NAME`.
+fn application_key(key: &str) -> ResourceKey {
+    let (namespace, name) = key.split_once('/').unwrap_or_default();
+    ResourceKey::new(Kind::Application, namespace, name)
+}
+
+/// Replaces an agent's entries in `stored`, and adds each Application with another entry to `changed`. Its cluster gets another
+/// spec if the entry has another mark, which is the annotation of the cluster's copy.
+fn replace_entries(stored: &mut Stored, agent: AgentName, new: Arc<Entries>, changed: &mut Changed) {
     let old = stored.records.entries.remove(&agent).unwrap_or_default();
     let keys: BTreeSet<_> = old.keys().chain(new.keys()).collect();
     for key in keys {
         if old.get(key).map(Entry::mark) != new.get(key).map(Entry::mark) {
-            let (namespace, name) = key.split_once('/').unwrap_or_default();
-            changed.push((agent.clone(), ResourceKey::new(Kind::Application, namespace, name)));
+            changed.specs.push((agent.clone(), application_key(key)));
+        } else if old.get(key) != new.get(key) {
+            changed.waits.insert(application_key(key));
         }
     }
     if !new.is_empty() {

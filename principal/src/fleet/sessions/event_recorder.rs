@@ -158,7 +158,7 @@ impl AgentEventRecorder {
     }
 
     /// Records that a sync has failed because its cluster could not get it. The Event outlasts the operation state, which
-    /// the cluster's next status replaces.
+    /// the next sync replaces.
     pub(crate) fn sync_not_delivered(&self, application: &Object, why: &str) {
         let about = Regarding::object(Kind::Application, application);
         self.0.record(about, Event::warning("SyncNotDelivered", "Synchronize", why));
@@ -179,6 +179,14 @@ impl AgentEventRecorder {
         let note = format!("{}; see status.operationState.message", outline(&error));
         let about = Regarding::object(Kind::Application, application);
         self.0.record(about, Event::warning("OperationCompleted", "Synchronize", &note));
+    }
+
+    /// Records a step that Argo CD has taken on an Application's cluster. `reason` is that of Argo CD's own Event there.
+    pub(crate) fn cluster_step(&self, application: &Object, reason: &'static str, note: &str) {
+        self.0.record(
+            Regarding::object(Kind::Application, application),
+            Event::routine(reason, "Synchronize", note),
+        );
     }
 
     /// Records on the agent's cluster Secret that deletions of its copies are held. `note` has their number and the reason.

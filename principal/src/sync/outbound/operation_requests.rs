@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tiphys_kube::informer::Change;
 use tiphys_model::argocd::overlay::split;
-use tiphys_model::argocd::{Application, field};
+use tiphys_model::argocd::{Application, annotation, field};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Kind, Mode, Object, ResourceKey};
 use tiphys_rules::sync::operations::{self, Requested, waiting};
@@ -133,7 +133,13 @@ impl Outbound {
             && !agent.is_elsewhere()
             && agent.has(Feature::OperationNames)
             && operations::name(old).is_some();
-        let withdrawn = must_tell_agent.then(|| Outgoing::Object(Arc::clone(old)));
+        let withdrawn = must_tell_agent.then(|| {
+            let mut withdrawn = Object::clone(old);
+            if Application::of(new).operation_phase().is_none() {
+                withdrawn.annotate(annotation::OPERATION_STATE_REMOVED, "true");
+            }
+            Outgoing::Object(Arc::new(withdrawn))
+        });
         agent.outbox.fill(|outbox| outbox.withdraw(key, withdrawn));
     }
 }

@@ -39,7 +39,7 @@ use crate::routing::global_projects::GlobalProjects;
 use crate::routing::holds::{Hold, Holds};
 use crate::routing::mapping::{Mapping, Rule, project_of_repository, trimmed_cluster_text};
 use crate::routing::pauses::PauseWindows;
-use crate::routing::status_queue::StatusQueue;
+use crate::routing::status_queue::{StatusQueue, Urgency};
 use crate::sync::SyncState;
 
 /// How long the reconciler waits before it restores a missing copy. Within this time, a principal learns whether the
@@ -194,7 +194,13 @@ impl Inventory {
     pub(crate) fn applications(self: &Arc<Self>) -> Arc<AgentApplications> {
         let inventory = Arc::clone(self);
         let for_reasons = Arc::clone(self);
+        let for_agents = Arc::clone(self);
+        let for_statuses = Arc::clone(self);
         Arc::new(AgentApplications {
+            is_autonomous: Box::new(move |name| {
+                for_agents.agents.get(name).is_some_and(|it| it.mode == Mode::Autonomous)
+            }),
+            review_status: Box::new(move |key| for_statuses.status_queue.push(key, Urgency::Paced)),
             hold_reasons: Box::new(move |agent, application| for_reasons.hold_reasons(agent, application)),
             mapping: self.mapping.clone(),
             store: self.stores.applications().clone(),

@@ -13,8 +13,8 @@ use super::destinations::Destinations;
 use super::duplicate_controller::DuplicateController;
 use super::outages::Outages;
 use super::overlay::{Delivery, Facts, Link};
-use super::rendering_gaps;
 use super::shared_branches::SharedBranches;
+use super::{rendering_gaps, two_owners};
 use crate::fleet::sessions::Agent;
 use crate::sync::deletion::delays;
 use crate::sync::deletion::ledger::DeletionLedger;
@@ -63,7 +63,8 @@ impl FactSources {
 
     /// With [`Link::NoAgent`], these facts only remove what an overlay has left from the time with an agent.
     fn without_agent(&self, stored: &Object, link: Link) -> Facts {
-        let ended = [Notice::PinnedByRollout, Notice::MissingCredentials, Notice::MissingPlugin];
+        let ended =
+            [Notice::PinnedByRollout, Notice::MissingCredentials, Notice::MissingPlugin, Notice::TwoOwners];
         let mut notices = Vec::from(ended.map(|notice| (notice, None)));
         notices.extend(self.duplicates.notice(stored));
         Facts { link, notices, ..Facts::default() }
@@ -79,6 +80,7 @@ impl FactSources {
                 Notice::IgnoredDependencies,
                 ignored_dependencies::cause(copy, agent.mode, agent.has(Feature::DependsOn)),
             ),
+            (Notice::TwoOwners, two_owners::warning(&self.inventory, agent, copy)),
             (Notice::DeletionInProgress, is_deleted.then(|| BEING_DELETED.to_owned())),
         ];
         facts.notices.extend(notices.map(|(notice, message)| (notice, message.map(NoticeText::from))));
@@ -95,7 +97,6 @@ impl FactSources {
         };
         let hold = self.inventory.holds().of(name, Kind::Application, stored);
         let rollout = if is_mirror { None } else { hold.rollout() };
-        // The notice has neither a revision nor a time, so the steps of a change cause no writes of their own.
         let pin =
             rollout.map(|it| format!("rollout {it} pins this Application: see `tiphys rollout status {it}`"));
         let mut notices = vec![

@@ -10,6 +10,7 @@ mod unknown;
 
 use jiff::Timestamp;
 use tiphys_model::Object;
+use tiphys_model::argocd::diagnosis;
 use tiphys_model::argocd::overlay::{Notice, split};
 
 pub(crate) use self::plan::{
@@ -37,16 +38,17 @@ pub(crate) fn overlay(
             return plan;
         }
         unknown::take_report(&mut plan, stored, report, facts);
-        sync::take_report(&mut plan, stored, report, facts, now);
+        sync::take_report(&mut plan, stored, &reported, report, facts);
     } else {
         unknown::show_outage(&mut plan, stored, facts, now);
         unknown::answer_refresh(&mut plan, stored, facts, now);
     }
     hold::update(&mut plan, stored, &reported, facts, now);
+    hold::show_rollout(&mut plan, facts, now);
     sync::gate_progressive_sync(&mut plan, stored, &reported, report);
     if report.is_none() {
         sync::answer(&mut plan, stored, facts, now);
-        unknown::ask_cluster(&mut plan, stored, facts, now);
+        unknown::ask_cluster(&mut plan, stored, facts);
     }
 
     for (notice, text) in &facts.notices {
@@ -57,5 +59,6 @@ pub(crate) fn overlay(
             None => plan.overlay.notices.remove(notice),
         };
     }
+    plan.overlay.summary = diagnosis::summary(&plan.reported, &plan.overlay);
     plan
 }

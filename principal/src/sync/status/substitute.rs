@@ -4,11 +4,11 @@
 //! They are no overlay, because they have no report beneath them that could become true again. The next report replaces them.
 
 use jiff::Timestamp;
-use serde_json::json;
+use serde_json::{Value, json};
 use tiphys_model::Object;
 use tiphys_model::argocd::overlay::{Reported, compose, split};
 use tiphys_model::argocd::{
-    self, AGENT_ERROR, Application, Condition, HealthStatus, INVALID_SPEC, SyncStatus, field,
+    self, AGENT_ERROR, Application, Condition, HealthStatus, INVALID_SPEC, SyncStatus, diagnosis, field,
 };
 use tiphys_model::object::ObjectExt as _;
 use tiphys_rules::sync::finalizers;
@@ -44,9 +44,20 @@ pub(crate) fn without_agent(existing: &Object, why: Option<&str>, now: Timestamp
     next.edit_status(|status| {
         argocd::replace_conditions(status, |_| true, condition);
         status[field::SYNC] = json!({"status": SyncStatus::Unknown});
-        status[field::HEALTH] = json!({"status": HealthStatus::Unknown});
+        set_health(status, &HealthStatus::Unknown, now);
     });
     replace_if_changed(existing, next)
+}
+
+/// Replaces the health, and notes the time of that change as Argo CD does.
+fn set_health(status: &mut Value, health: &HealthStatus, now: Timestamp) {
+    let former = &status[field::HEALTH];
+    let known = former["lastTransitionTime"].as_str();
+    let since = match known {
+        Some(since) if former["status"] == health.as_str() => since.to_owned(),
+        Some(_) | None => argocd::time_text(now),
+    };
+    status[field::HEALTH] = json!({"status": health, "lastTransitionTime": since});
 }
 
 /// Returns the write that ends an Application's deletion by removing Argo CD's finalizers. Returns `None` if it is not being
@@ -76,12 +87,14 @@ pub(crate) fn with_failure(existing: Option<&Object>, message: &str, now: Timest
     next.edit_status(|status| {
         let failure = argocd::condition(AGENT_ERROR, message, now);
         argocd::replace_conditions(status, |condition| condition.kind() == AGENT_ERROR, Some(failure));
-        status[field::HEALTH] = json!({"status": HealthStatus::Degraded});
+        set_health(status, &HealthStatus::Degraded, now);
         if was_unknown && status[field::SYNC].is_object() {
             status[field::SYNC]["status"] = json!(SyncStatus::Unknown);
         }
     });
-    next.status = compose(&Reported(next.status), &overlay);
+    let reported = Reported(next.status);
+    overlay.summary = diagnosis::summary(&reported, &overlay);
+    next.status = compose(&reported, &overlay);
     replace_if_changed(existing, next)
 }
 
@@ -112,7 +125,7 @@ mod tests {
     fn invalid_destination_gets_one_condition() {
         let shown = replaced(without_agent(&application(false), Some("no cluster"), Timestamp::UNIX_EPOCH));
         let status = json!({
-            "sync": {"status": "Unknown"}, "health": {"status": "Unknown"}, "history": [{"id": 3}],
+            "sync": {"status": "Unknown"}, "health": {"status": "Unknown", "lastTransitionTime": "1970-01-01T00:00:00Z"}, "history": [{"id": 3}],
             "conditions": [{"type": "InvalidSpecError", "message": "no cluster", "lastTransitionTime": "1970-01-01T00:00:00Z"}],
         });
         assert_eq!(shown.field("status"), Some(&status));
@@ -131,8 +144,7 @@ mod tests {
     #[test]
     fn moved_application_keeps_only_its_history() {
         let moved = replaced(without_agent(&application(false), None, Timestamp::UNIX_EPOCH));
-        let status =
-            json!({"sync": {"status": "Unknown"}, "health": {"status": "Unknown"}, "history": [{"id": 3}]});
+        let status = json!({"sync": {"status": "Unknown"}, "health": {"status": "Unknown", "lastTransitionTime": "1970-01-01T00:00:00Z"}, "history": [{"id": 3}]});
         assert_eq!(moved.field("status"), Some(&status));
     }
 

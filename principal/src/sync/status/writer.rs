@@ -3,6 +3,7 @@
 //! It decides when an agent has sent a report ([`reports`]), and when an Application comes out of the `StatusQueue`.
 
 mod backlog;
+mod events;
 mod reports;
 mod syncs;
 

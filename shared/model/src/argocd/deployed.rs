@@ -103,6 +103,7 @@ pub(super) struct LastOperation<'a> {
     phase: Option<OperationPhase>,
     message: Value,
     finished_at: Value,
+    retry_count: Value,
     started_at: Value,
     operation: Value,
     #[serde(borrow)]
@@ -172,6 +173,8 @@ pub struct OperationTimes {
     pub started: Option<Timestamp>,
     pub finished: Option<Timestamp>,
     pub is_dry_run: bool,
+    /// True if an attempt has failed, and Argo CD has decided on another.
+    pub is_retried: bool,
 }
 
 impl<'a> LastOperation<'a> {
@@ -181,6 +184,7 @@ impl<'a> LastOperation<'a> {
             started: time(&self.started_at),
             finished: time(&self.finished_at),
             is_dry_run: self.is_dry_run(),
+            is_retried: self.retry_count.as_u64().is_some_and(|count| count > 0),
         }
     }
 

@@ -24,7 +24,7 @@ use crate::packed_json::PackedJson;
 /// The status as the cluster has reported it, or `None` before its first report.
 ///
 /// If it comes from [`split`], it lacks the parts that the overlay has [covered](Overlay::covers_report): the details of the
-/// health during an outage, and the cluster's last operation under a [`LocalSync`].
+/// health during an outage, and the cluster's last operation under a [`LocalSync`] that does not keep it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Reported(pub Option<PackedJson>);
 
@@ -65,6 +65,8 @@ pub struct Overlay {
     pub owed_refresh: Option<OwedRefresh>,
     pub sync: Option<LocalSync>,
     pub notices: BTreeMap<Notice, NoticeText>,
+    /// Says in the message of the health what keeps changes from the cluster. Argo CD's UI shows conditions only after a click.
+    pub summary: Option<String>,
 }
 
 impl Overlay {
@@ -177,10 +179,11 @@ pub enum LocalSync {
 }
 
 impl LocalSync {
-    fn covers_last_operation(&self) -> bool {
+    /// Returns true if the report lacks the cluster's last operation, which may have failed.
+    pub fn covers_last_operation(&self) -> bool {
         match self {
             Self::Queued(_) => true,
-            Self::Failed(failed) => !failed.is_only_result,
+            Self::Failed(failed) => !failed.has_later_report,
         }
     }
 }
@@ -197,14 +200,16 @@ pub struct QueuedSync {
     pub is_terminating: bool,
 }
 
-/// A sync that has ended at the control plane.
+/// A sync that has ended at the control plane. It is shown until the cluster has a newer one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndedSync {
     pub operation: Value,
     pub ended_at: Timestamp,
     pub failure: Failure,
-    /// True if the cluster has reported since, and has no operation of its own to show.
-    pub is_only_result: bool,
+    /// The revision of each source that the sync was to deploy. The list is empty if they are not known.
+    pub revisions: Vec<String>,
+    /// True if the cluster has reported since. The status then keeps its last operation, where users do not see it.
+    pub has_later_report: bool,
 }
 
 /// Why a sync has ended at the control plane. It is displayed as the message of the operation.
@@ -249,6 +254,13 @@ pub enum Notice {
     MissingCredentials,
     /// The cluster's repo-server lacks the Application's plugin.
     MissingPlugin,
+    /// A rollout will give the cluster a change by itself.
+    AwaitsWave,
+    AwaitsApproval,
+    /// A rollout has rejected a change that the cluster lacks, or gives it to no further cluster.
+    RolloutStopped,
+    /// The Application deploys an object that its agent also copies from the control plane.
+    TwoOwners,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

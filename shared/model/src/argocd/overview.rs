@@ -6,6 +6,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::deployed::{Deployed, FailedSync, LastComparison, LastOperation, OperationTimes, SyncRecord};
+use super::diagnosis::{Diagnosis, obstacles};
 use super::overlay::{Outage, split_status};
 use super::reason::reason_in_status;
 use super::states::{HealthStatus, SyncStatus};
@@ -16,7 +17,7 @@ use crate::packed_json::PackedJson;
 
 /// An Application that has not become `Healthy` within this time has a problem. Kubernetes gives a Deployment as long by default,
 /// but a StatefulSet or DaemonSet in a crash loop stays `Progressing` for ever (`getAppsv1StatefulSetHealth`, Argo CD 3.4 to 3.6).
-const PROGRESS_DEADLINE: SignedDuration = SignedDuration::from_mins(10);
+pub(super) const PROGRESS_DEADLINE: SignedDuration = SignedDuration::from_mins(10);
 
 /// A summary of a status, which is read in one pass and stays in memory beside it. A search of 20,000 Applications would take
 /// seconds if it decompressed each status for each field.
@@ -49,6 +50,8 @@ pub struct Overview {
     pub last_operation: OperationTimes,
     conditions: Value,
     outage: Option<Box<Outage>>,
+    /// What keeps changes from the cluster, by the conditions of Tiphys.
+    pub(super) obstacles: Vec<Diagnosis>,
 }
 
 /// The fields of a status from which an overview is made. Serde skips the others without building them.
@@ -74,17 +77,27 @@ impl Overview {
     pub(super) fn read(status: &PackedJson) -> Self {
         let shown = Self::of_text(&status.text());
         let (reported, overlay) = split_status(Some(status));
-        if overlay.unknown.is_none() && overlay.hold.is_none() && overlay.sync.is_none() {
-            return shown;
+        let obstacles = obstacles(&reported, &overlay);
+        if overlay.unknown.is_none()
+            && overlay.hold.is_none()
+            && overlay.sync.is_none()
+            && overlay.summary.is_none()
+        {
+            return Self { obstacles, ..shown };
         }
         let report = reported.0.map(|report| Self::of_text(&report.text())).unwrap_or_default();
+        // A sync that has failed at the control plane has changed nothing, so it does not matter to a cluster that is in sync.
+        let local_failure =
+            if overlay.sync.is_some() && !report.runs_revisions { shown.failed_sync } else { None };
         Self {
             runs_revisions: report.runs_revisions,
             revisions: report.revisions,
             deployed: report.deployed,
-            failed_sync: if overlay.sync.is_some() { shown.failed_sync } else { report.failed_sync },
+            failed_sync: local_failure.or(report.failed_sync),
             failed_step: report.failed_step,
             progress: report.progress,
+            reason: if shown.health == report.health { report.reason } else { None },
+            obstacles,
             outage: overlay.outage().cloned().map(Box::new),
             ..shown
         }
@@ -106,6 +119,7 @@ impl Overview {
         let mut overview = Self {
             runs_revisions: sync == Some(SyncStatus::Synced),
             outage: None,
+            obstacles: Vec::new(),
             sync,
             health: HealthStatus::read(&fields.health["status"]),
             health_since: time(&fields.health["lastTransitionTime"]),
@@ -162,12 +176,7 @@ impl Overview {
         }
     }
 
-    /// Returns true if the Application has one of the [`Self::problems`], or has missed its [`Self::progress_deadline`].
-    pub fn needs_attention(&self, now: Timestamp) -> bool {
-        !self.problems().is_empty() || self.progress_deadline().is_some_and(|deadline| deadline <= now)
-    }
-
-    /// Returns a word for each reason why the Application needs attention: it is out of sync, degraded or missing, has an error,
+    /// Returns a word for each symptom of a problem that the status has at any time: it is out of sync, degraded or missing, has an error,
     /// stale manifests or a child with problems, or its last sync has failed.
     ///
     /// `Unknown` alone is no problem: every new Application has it, and Argo CD adds an error when it cannot find out the status.
@@ -200,7 +209,7 @@ impl Overview {
         self.health_since.or(of_error)
     }
 
-    fn problem_condition(&self) -> Option<Condition<'_>> {
+    pub(super) fn problem_condition(&self) -> Option<Condition<'_>> {
         self.conditions().find(|condition| {
             condition.is_error() || [CHILD_WARNING, STALE_WARNING].contains(&condition.kind())
         })
@@ -230,17 +239,6 @@ mod tests {
 
     fn at(minute: i64) -> Timestamp {
         Timestamp::from_second(60 * minute).unwrap()
-    }
-
-    #[test]
-    fn progressing_for_ten_minutes_needs_attention() {
-        for (health, second, expected) in
-            [("Progressing", 599, false), ("Progressing", 600, true), ("Suspended", 9000, false)]
-        {
-            let status = json!({"health": {"status": health, "lastTransitionTime": Timestamp::UNIX_EPOCH}});
-            let overview = Overview::read(&PackedJson::new(&status));
-            assert_eq!(overview.needs_attention(Timestamp::constant(second, 0)), expected, "{health}");
-        }
     }
 
     #[test]

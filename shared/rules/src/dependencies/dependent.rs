@@ -452,7 +452,13 @@ impl Dependent {
                 && dependency.rollout == own_rollout
                 && dependency.unsettled.is_none()
                 && self.given == self.wanted;
+            // Each of two rollouts takes a commit through its waves at its own pace.
+            let has_other_rollout = own_rollout.is_some()
+                && dependency.rollout.is_some()
+                && dependency.rollout != own_rollout
+                && self.wanted.shares_repository_with(&dependency.wanted);
             self.given.diverges_from(&dependency.wanted)
+                || has_other_rollout
                 || (are_pins_complete && self.given.has_other_revision_than(&dependency.wanted))
         };
         let outrun = dependencies.iter().find(is_outrun)?;

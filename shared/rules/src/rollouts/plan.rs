@@ -275,6 +275,8 @@ struct Planner<'a> {
 struct Notes {
     /// Why the change does not go on, or the next one has not begun.
     waiting_for: Option<String>,
+    /// True if the open wave waits only for its approvers.
+    is_approval_due: bool,
     /// The commit or edit that is newer than the change, and why it waits.
     newer: Option<String>,
     /// The revisions of that commit or edit, if a user's no blocks it.

@@ -25,6 +25,9 @@ pub struct Report {
     /// Why the change in progress does not go on, or why the next one has not begun. It is unset if the newest change has ended,
     /// and no other will begin by itself.
     pub waiting_for: Option<String>,
+    /// True if the clusters of the open wave agree with the change, which now waits only for that wave's approvers.
+    #[serde(default)]
+    pub is_approval_due: bool,
     /// The waves in their order. Clusters that no wave selects follow in a last wave without a name.
     pub waves: Vec<Wave>,
     /// Number of Applications that the rollout pins.

@@ -37,6 +37,7 @@ pub fn role(key: &str) -> AnnotationRole {
         annotation::NOTIFIED
         | annotation::OPERATION_AGE
         | annotation::OPERATION_REQUESTED
+        | annotation::OPERATION_STATE_REMOVED
         | annotation::OPERATION_TAKEN
         | annotation::REPLACED => AnnotationRole::LocalState,
         annotation::LAST_APPLIED

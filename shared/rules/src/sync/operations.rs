@@ -18,7 +18,7 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 use tiphys_model::argocd::field::{OPERATION, OPERATION_STATE};
 use tiphys_model::argocd::overlay::{NO_EARLIER_FAILURE, is_mere_refusal, shows_queued_sync};
-use tiphys_model::argocd::{Application, Operation, OperationPhase, annotation, unstarted_state};
+use tiphys_model::argocd::{Application, Operation, OperationPhase, annotation, time_text, unstarted_state};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::packed_json::PackedJson;
 use tiphys_model::{Object, go_json};
@@ -387,7 +387,7 @@ pub fn terminate_operation(existing: &Object, name: Option<&str>) -> Decision {
         }
         // Argo CD has not started the operation, so it is enough to remove it.
         if !is_running(existing) {
-            return withdraw_operation(existing, name);
+            return Decision::Replace(Box::new(without_operation(existing)));
         }
     }
     if !has_phase(existing, OperationPhase::Running) {
@@ -398,15 +398,38 @@ pub fn terminate_operation(existing: &Object, name: Option<&str>) -> Decision {
     Decision::Replace(Box::new(next))
 }
 
+/// What becomes of the state of a running operation that is withdrawn. It must not stay `Running`, because nothing would end that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WithdrawnState {
+    /// The user has removed the state, too, so automated sync tries the same commit again.
+    Removed,
+    FailedAt(Timestamp),
+}
+
 /// Removes the operation of this name, whether it runs or not. Argo CD then does not go on with it, and waits for none of
 /// its hooks.
-pub fn withdraw_operation(existing: &Object, name: &str) -> Decision {
+pub fn withdraw_operation(existing: &Object, name: &str, state: WithdrawnState) -> Decision {
     if !has_name(existing, name) {
         return Decision::Nothing;
     }
-    let mut next = existing.clone();
-    next.set_field(OPERATION, None);
+    let mut next = without_operation(existing);
+    match state {
+        _ if !is_running(existing) => {}
+        WithdrawnState::Removed => remove_state(&mut next),
+        WithdrawnState::FailedAt(now) => next.edit_status(|status| {
+            let state = &mut status[OPERATION_STATE];
+            state["phase"] = json!(OperationPhase::Failed);
+            state["message"] = json!("Operation removed at the control plane");
+            state["finishedAt"] = json!(time_text(now));
+        }),
+    }
     Decision::Replace(Box::new(next))
+}
+
+fn without_operation(application: &Object) -> Object {
+    let mut next = application.clone();
+    next.set_field(OPERATION, None);
+    next
 }
 
 /// Returns true if a user has terminated the operation between these two states. The start times are compared, because

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
+use tiphys_model::rendering::Rendering;
 use tiphys_test::chaos::proxy::Proxy;
 use tiphys_test::installation::ControlPlane;
 use tiphys_test::installation::Servers;
@@ -106,6 +107,7 @@ impl Place {
             &directory,
             &CLUSTERS,
             Mapping::ByDestination,
+            Rendering::Cluster,
         )
         .await?;
         let ProcessFleet { control, principal, argocd: near, argocd_address: argocd, clusters } = fleet;

@@ -226,7 +226,7 @@ async fn refresh_sync_and_terminate_reach_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refused_operation_does_not_hide_last_one() {
+async fn refused_operation_keeps_last_one_in_report() {
     let mut fleet = fleet().await;
     create(&fleet).await;
     let (here, there) = (at_cluster(&fleet), shown(&fleet));
@@ -240,7 +240,10 @@ async fn refused_operation_does_not_hide_last_one() {
     merge(&there, NAME, requested).await;
     fleet.start_agent("edge");
     Fleet::until_is(&there, NAME, "the last operation", |app| {
-        app.data["operation"].is_null() && app.data["status"]["operationState"]["phase"] == "Succeeded"
+        let state = &app.data["status"]["operationState"];
+        app.data["operation"].is_null()
+            && state["phase"] == "Error"
+            && state["syncResult"].to_string().contains("Succeeded")
     })
     .await;
 }

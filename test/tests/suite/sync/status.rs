@@ -1,5 +1,6 @@
 //! The statuses that the control plane shows.
 
+mod answers;
 pub(crate) mod backlog;
 pub(crate) mod holds;
 mod malformed;

@@ -1,16 +1,26 @@
 //! Decides whether the status says that a change is held back, and shows an edit that the cluster has not compared as `OutOfSync`.
 
+use std::time::Duration;
+
 use jiff::Timestamp;
 use tiphys_model::Object;
-use tiphys_model::argocd::SyncStatus;
 use tiphys_model::argocd::overlay::{Hold, Reported};
+use tiphys_model::argocd::{AGENT_ERROR, Application, SyncStatus};
 use tiphys_model::timing::DISCONNECT_GRACE_PERIOD;
 use tiphys_rules::hold_reasons;
 use tiphys_rules::pinning::Spec;
 use tiphys_rules::readiness::is_about_other_spec;
+use tiphys_rules::rollouts::waits::WaitKind;
 
 use super::plan::{Facts, Link, REASON_INTERVAL, StatusPlan, after};
 use super::unknown::may_be_step;
+
+/// A wait for a rollout is shown after this time. The first wave gets its change sooner, and so causes no write.
+const ROLLOUT_SHOWN_AFTER: Duration = Duration::from_secs(3);
+/// Argo CD's controller looks at all its Applications within this time.
+const FIRST_COMPARISON_TIMEOUT: Duration = Duration::from_mins(3);
+const NOT_COMPARED: &str = "the cluster's application controller has not compared this Application; it is busy, or it or the agent \
+                            does not serve the Application's namespace";
 
 /// `previous` is the report that `stored` has.
 pub(super) fn update(
@@ -31,7 +41,7 @@ pub(super) fn update(
     plan.overlay.hold = if has_waiting_edit(plan, stored, previous, facts) {
         hold_of_edit(plan, stored, facts, now)
     } else {
-        hold_of_deployment(plan, facts)
+        hold_of_deployment(plan, facts).or_else(|| hold_of_first_comparison(plan, stored, facts, now))
     };
 }
 
@@ -90,9 +100,56 @@ fn hold_of_edit(plan: &mut StatusPlan, stored: &Object, facts: &Facts, now: Time
 /// sync window of a pause exists only on the cluster.
 fn hold_of_deployment(plan: &StatusPlan, facts: &Facts) -> Option<Hold> {
     let pause = facts.holds.pauses.first()?;
+    let delivery = facts.delivery;
     let is_behind = match plan.reported.status().sync().status() {
-        Some(sync) => sync == SyncStatus::OutOfSync,
-        None => facts.delivery.is_pending,
+        Some(SyncStatus::OutOfSync) => true,
+        // A pinned Application stays `Synced`, and so does one that has not been refreshed for a commit.
+        Some(_) => {
+            plan.overlay.owed_refresh.is_some()
+                || facts.holds.rollout.is_some()
+                || (delivery.is_pinned_by_rollout && delivery.is_pending)
+        }
+        None => delivery.is_pending,
     };
     is_behind.then(|| Hold::Deployment(hold_reasons::pause(pause)))
+}
+
+/// Says that the cluster has accepted an Application, and that nothing there looks at it.
+fn hold_of_first_comparison(
+    plan: &mut StatusPlan,
+    stored: &Object,
+    facts: &Facts,
+    now: Timestamp,
+) -> Option<Hold> {
+    let is_due = plan.reported.0.is_none()
+        && matches!(facts.link, Link::Connected { .. })
+        && !facts.is_mirror
+        && !facts.delivery.is_pending
+        && !Application::of(stored).skips_reconcile();
+    let created = stored.metadata.creation_timestamp.as_ref()?.0;
+    if !is_due || plan.wait_until(after(created, FIRST_COMPARISON_TIMEOUT), now) {
+        return None;
+    }
+    Some(Hold::Deployment(NOT_COMPARED.to_owned()))
+}
+
+/// Returns true if the cluster is not going to compare an Application, because it refuses it or does not look at it.
+pub(super) fn is_ignored_by_cluster(plan: &StatusPlan, facts: &Facts) -> bool {
+    let is_refused = !plan.reported.messages(&[AGENT_ERROR]).is_empty();
+    let is_overlooked = plan.overlay.hold.as_ref().is_some_and(|hold| hold.reason() == NOT_COMPARED);
+    facts.serves_agent && !facts.delivery.is_pending && (is_refused || is_overlooked)
+}
+
+/// Says which change a rollout keeps from the cluster. The Application is still `Synced` with its pin.
+pub(super) fn show_rollout(plan: &mut StatusPlan, facts: &Facts, now: Timestamp) {
+    let is_shown = |kind: &WaitKind| plan.overlay.notices.contains_key(&kind.notice());
+    let was_shown = WaitKind::ALL.iter().any(is_shown);
+    for kind in WaitKind::ALL {
+        plan.overlay.notices.remove(&kind.notice());
+    }
+    let Some(wait) = &facts.holds.rollout else { return };
+    let is_young = |since| plan.wait_until(after(since, ROLLOUT_SHOWN_AFTER), now);
+    if was_shown || !wait.since.is_some_and(is_young) {
+        plan.overlay.notices.insert(wait.kind.notice(), wait.reason.clone().into());
+    }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde_json::Value;
 use tiphys_model::Object;
+use tiphys_model::argocd::diagnosis::SKIPPED;
 use tiphys_model::argocd::overlay::{
     EndedSync, Failure, FailureKind, LocalSync, Overlay, QueuedSync, Reported, shows_queued_sync, split,
 };
@@ -16,10 +17,6 @@ use super::plan::{
     Facts, GraceState, Link, REASON_INTERVAL, Report, ReturnedAs, StatusPlan, SyncRequest, after,
 };
 use super::queue_limit::time_limit;
-
-/// A failure stays for at least this long. Argo CD's command refreshes the Application before it prints the result, and would
-/// otherwise print the success of an earlier sync (`waitOnApplicationStatus`, 3.4 to 3.6).
-const FAILURE_SHOWN_FOR: Duration = Duration::from_secs(30);
 
 /// For this long after the failure of a progressive sync, a repeated request is removed. The ApplicationSet controller repeats it
 /// while the step is `Pending` (`SyncDesiredApplications`), in Argo CD 3.6 after 30 seconds.
@@ -167,10 +164,13 @@ pub(super) fn answer(plan: &mut StatusPlan, stored: &Object, facts: &Facts, now:
         }
         Answer::Remove => remove(plan),
         Answer::Fail(failure) => match failed(&plan.overlay) {
-            // Argo CD 3.4 never stops repeating the request if the template has automated sync, so that is left in the end.
-            Some(last) if sync.is_progressive_sync() && is_same_failure(last, &failure) => {
+            // Argo CD 3.4 never stops repeating the request if the template has automated sync, so that is left until the
+            // cluster is back.
+            Some(last) if is_repetition(last, sync, &failure, &plan.reported) => {
                 if now < after(last.ended_at, REPEAT_TIME) {
                     remove(plan);
+                } else if last.has_later_report {
+                    end(plan, sync.json(), failure, now);
                 }
             }
             Some(_) | None => end(plan, sync.json(), failure, now),
@@ -178,17 +178,34 @@ pub(super) fn answer(plan: &mut StatusPlan, stored: &Object, facts: &Facts, now:
     }
 }
 
-fn is_same_failure(last: &EndedSync, failure: &Failure) -> bool {
-    Operation::new(&last.operation).is_progressive_sync()
+/// Returns true if a progressive sync fails as the `last` one has. A step stays `Pending` until a sync of its new commit has begun,
+/// so that needs a failure of its own.
+fn is_repetition(last: &EndedSync, sync: Operation<'_>, failure: &Failure, reported: &Reported) -> bool {
+    sync.is_progressive_sync()
+        && Operation::new(&last.operation).is_progressive_sync()
         && last.failure.kind == failure.kind
-        && !last.is_only_result
+        && last.revisions == revisions_of(sync, reported)
+}
+
+/// Returns the revisions that a sync is to deploy, as far as they are known. A progressive sync names none, and is requested for
+/// those of the last comparison.
+fn revisions_of(sync: Operation<'_>, reported: &Reported) -> Vec<String> {
+    let status = reported.status();
+    let revisions =
+        if sync.is_progressive_sync() { status.sync().revisions() } else { sync.sync().revisions() };
+    revisions.iter().map(str::to_owned).collect()
 }
 
 fn end(plan: &mut StatusPlan, operation: &Value, failure: Failure, now: Timestamp) {
     plan.request = SyncRequest::Remove;
     plan.failure = Some(failure.clone());
-    let ended = EndedSync { operation: operation.clone(), ended_at: now, failure, is_only_result: false };
-    plan.overlay.sync = Some(LocalSync::Failed(ended));
+    plan.overlay.sync = Some(LocalSync::Failed(EndedSync {
+        operation: operation.clone(),
+        ended_at: now,
+        failure,
+        revisions: revisions_of(Operation::new(operation), &plan.reported),
+        has_later_report: false,
+    }));
 }
 
 fn remove(plan: &mut StatusPlan) {
@@ -270,8 +287,13 @@ impl WaitingSync<'_> {
             plan.look_again_at(after(self.now, REASON_INTERVAL));
             return None;
         }
-        if is_withheld_under_rollout(self.stored, facts) {
+        // A progressive sync can be dropped without a result, and the cluster's older one would then return over the failure.
+        let would_lose_failure = self.sync.is_progressive_sync() && failed(&plan.overlay).is_some();
+        if would_lose_failure || is_withheld_under_rollout(self.stored, facts) {
             return None;
+        }
+        if Application::of(self.stored).skips_reconcile() {
+            return Some(SKIPPED.to_owned());
         }
         if let Some(pause) = facts.holds.pauses.first() {
             return Some(hold_reasons::pause(pause));
@@ -334,13 +356,13 @@ fn has_taken(copy: &Object, operation: &Value) -> bool {
     id_of(operation).is_some_and(|id| operations::has_taken(copy, id))
 }
 
-/// Ends the display of a queued or failed sync if a report has something newer to show.
+/// Ends the display of a queued or failed sync if a report has something newer to show. `former` is the stored report.
 pub(super) fn take_report(
     plan: &mut StatusPlan,
     stored: &Object,
+    former: &Reported,
     report: Report<'_>,
     facts: &Facts,
-    now: Timestamp,
 ) {
     let copy = Application::of(report.copy);
     let waits_on_cluster = |operation: &Value| {
@@ -362,13 +384,11 @@ pub(super) fn take_report(
             report.may_be_older || copy.has_operation() || waiting::is_provoked(stored)
         }
         Some(LocalSync::Failed(failed)) => {
-            let started_at = copy.operation_started_at().and_then(|time| time.parse::<Timestamp>().ok());
             let has_newer = has_started(&failed.operation)
-                || started_at > Some(failed.ended_at)
+                || has_sync_after(failed, former, copy)
                 || (copy.has_operation() && !waits_on_cluster(&failed.operation));
-            // The agent removes the cluster's last result when it sets a sync, so a withdrawn one leaves none.
-            failed.is_only_result = copy.operation_phase().is_none();
-            !has_newer && (failed.is_only_result || now < after(failed.ended_at, FAILURE_SHOWN_FOR))
+            failed.has_later_report = true;
+            !has_newer
         }
     };
     if !stays {
@@ -376,8 +396,18 @@ pub(super) fn take_report(
     }
 }
 
-/// Returns until when a failure has to cover the cluster's last operation, or `None` if none covers it.
-pub(super) fn failure_shown_until(overlay: &Overlay) -> Option<Timestamp> {
-    let failed = failed(overlay).filter(|failed| !failed.is_only_result)?;
-    Some(after(failed.ended_at, FAILURE_SHOWN_FOR))
+/// Returns true if the cluster's last operation is newer than a failure. The clocks of both sides decide that only in the first
+/// report. In a later one, any other operation is newer.
+fn has_sync_after(failed: &EndedSync, former: &Reported, copy: Application<'_>) -> bool {
+    let Some(started_at) = copy.operation_started_at() else { return false };
+    if failed.has_later_report {
+        return former.status().operation_state().is_none_or(|known| known.started_at() != started_at);
+    }
+    let last_step = copy.operation_finished_at().unwrap_or(started_at);
+    last_step.parse().is_ok_and(|time: Timestamp| time > failed.ended_at)
+}
+
+/// Returns true if a failure covers the cluster's last operation, which rollouts have to judge.
+pub(super) fn failure_needs_report(overlay: &Overlay) -> bool {
+    failed(overlay).is_some_and(|failed| !failed.has_later_report)
 }

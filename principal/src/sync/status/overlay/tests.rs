@@ -3,13 +3,15 @@ mod borders;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tiphys_model::argocd::overlay::{FailureKind, Hold, LocalSync, OutageKind, Overlay, Refresh, compose};
+use tiphys_model::argocd::overlay::{
+    Failure, FailureKind, Hold, LocalSync, OutageKind, Overlay, Refresh, compose,
+};
 use tiphys_model::argocd::{Application, annotation, label};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_rules::pause::{Command, Record};
 use tiphys_rules::pinning::Spec;
 use tiphys_rules::readiness::{Readiness, Status};
-use tiphys_rules::rollouts::waits::RolloutWait;
+use tiphys_rules::rollouts::waits::{RolloutWait, WaitKind};
 use tiphys_rules::sync::operations::{self, waiting};
 use tiphys_rules::sync::ownership::Decision;
 
@@ -62,10 +64,15 @@ fn paused() -> Facts {
     facts
 }
 
+fn wait(kind: WaitKind) -> RolloutWait {
+    // The change is too young to be shown.
+    RolloutWait { kind, reason: "rollout shop".to_owned(), since: Some(at(2000)), has_new_branch: false }
+}
+
 fn held_by_rollout() -> Facts {
     let mut facts = connected();
     facts.delivery.is_pinned_by_rollout = true;
-    facts.holds.rollout = Some(RolloutWait { reason: "rollout shop".to_owned(), has_new_branch: false });
+    facts.holds.rollout = Some(wait(WaitKind::Turn));
     facts
 }
 
@@ -445,15 +452,58 @@ fn result_from_the_cluster_replaces_a_local_one() {
 }
 
 #[test]
-fn failure_stays_briefly_or_as_the_only_result() {
-    let mut with_result = synced();
-    with_result["operationState"] = json!({"phase": "Succeeded", "startedAt": at(500)});
-    for (report, stays) in [(with_result, false), (synced(), true)] {
+fn failure_stays_until_the_cluster_has_a_newer_sync() {
+    let synced_at = |second| {
+        let mut report = synced();
+        report["operationState"] = json!({"phase": "Succeeded", "startedAt": at(second)});
+        report
+    };
+    for report in [synced_at(500), synced()] {
         let mut stored = Stored::new(&synced()).with_sync(by_user());
         stored.visit(&offline(), 1060);
-        assert!(stored.report(&report, &connected(), 1089).overlay.sync.is_some());
-        assert_eq!(stored.visit(&connected(), 1090).needs_report, !stays);
-        assert_eq!(stored.report(&report, &connected(), 1090).overlay.sync.is_some(), stays);
+        stored.report(&report, &connected(), 1061);
+        assert!(!stored.visit(&connected(), 90_000).needs_report);
+        stored.report(&report, &connected(), 90_001);
+        assert_eq!(stored.0.at(&["status", "operationState", "syncResult", "revision"]), Some(&json!("a1")));
+        assert!(stored.message().contains("has not confirmed") && !stored.overlay().covers_report());
+        assert_eq!(split(&stored.0).0.0, Stored::new(&report).0.status);
+
+        // The cluster's clock is behind.
+        assert!(stored.report(&synced_at(501), &connected(), 90_002).overlay.is_empty());
+    }
+}
+
+#[test]
+fn failure_hides_no_result_from_a_rollout() {
+    let pinned = Spec::of_application(&Stored::new(&synced()).0);
+    let refusal = Failure { kind: FailureKind::Pinned, detail: String::new() };
+    for (phase, expected) in [("Succeeded", Readiness::Ready), ("Failed", Readiness::SyncFailed)] {
+        let mut stored = Stored::new(&synced()).with_sync(by_user());
+        assert!(
+            stored.visit(&Facts { decided_failure: Some(refusal.clone()), ..connected() }, 1001).needs_report
+        );
+        assert_eq!(Status::of(&stored.0).assess(&pinned, None).readiness, Readiness::Pending);
+
+        let mut report = synced();
+        report["operationState"] =
+            json!({"phase": phase, "startedAt": at(500), "syncResult": {"revision": "a1"}});
+        stored.report(&report, &connected(), 1002);
+        assert_eq!(Status::of(&stored.0).assess(&pinned, None).readiness, expected);
+    }
+}
+
+#[test]
+fn progressive_sync_of_each_commit_gets_its_own_failure() {
+    let refusal = Failure { kind: FailureKind::Pinned, detail: String::new() };
+    let refused = Facts { decided_failure: Some(refusal), ..connected() };
+    let mut step = Stored::step(&synced());
+    for (commit, second, fails) in
+        [("b2", 1000, true), ("b2", 1001, false), ("c3", 1002, true), ("c3", 1062, true)]
+    {
+        step.report(&status("OutOfSync", commit, "old"), &connected(), second);
+        step.0.set_field("operation", Some(by_set()));
+        assert_eq!(step.visit(&refused, second).failure.is_some(), fails, "{second}");
+        assert!(!step.has_request());
     }
 }
 
@@ -505,4 +555,34 @@ fn replaced_request_is_not_shown_as_queued() {
     let mut stored = stored.with_sync(json!({"sync": {"revision": "hotfix"}}));
     assert_eq!(stored.report(&synced(), &sending(), 1001).overlay.sync, None);
     assert!(stored.has_request());
+}
+
+#[test]
+fn commit_that_waits_for_a_rollout_is_named_in_the_health() {
+    let mut stored = Stored::new(&synced());
+    let mut facts = held_by_rollout();
+    assert_eq!(stored.visit(&facts, 2000).look_again, Some(at(2003)));
+    for (kind, words) in [
+        (WaitKind::Turn, "Tiphys: A change waits for its turn: rollout shop"),
+        (WaitKind::Approval, "Tiphys: A change needs an approval: rollout shop"),
+        (WaitKind::Stopped, "Tiphys: A change will not be deployed: rollout shop"),
+    ] {
+        facts.holds.rollout = Some(wait(kind));
+        stored.visit(&facts, 2003);
+        assert!(Application::of(&stored.0).status().health().message().starts_with(words));
+        assert_eq!((stored.shown().as_str(), stored.overlay().notices.len()), ("Synced Healthy a1", 1));
+    }
+    stored.visit(&connected(), 2004);
+    assert_eq!(stored.0, Stored::new(&synced()).0);
+}
+
+#[test]
+fn application_that_is_never_compared_says_so() {
+    let mut stored = Stored::new(&Value::Null);
+    stored.0.metadata.creation_timestamp = serde_json::from_value(json!(at(0))).unwrap();
+    assert!(stored.visit(&connected(), 179).overlay.is_empty());
+    assert!(stored.visit(&connected(), 180).overlay.summary.unwrap().contains("has not compared"));
+    stored.0.annotate(annotation::REFRESH, "normal");
+    assert_eq!(stored.visit(&connected(), 181).refresh, plan::RefreshRequest::Remove);
+    assert!(stored.report(&synced(), &connected(), 182).overlay.is_empty());
 }

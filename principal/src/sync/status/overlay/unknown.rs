@@ -20,7 +20,7 @@ use tiphys_rules::sync::operations::{self, waiting};
 use super::plan::{
     Facts, GraceState, Link, OutageEffect, RefreshRequest, Report, ReturnedAs, StatusPlan, after,
 };
-use super::sync;
+use super::{hold, sync};
 
 /// How often an unanswered refresh is looked at. Its agent may be gone without anybody knowing yet.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -70,7 +70,7 @@ fn make_unknown<'a>(plan: &'a mut StatusPlan, stored: &Object) -> &'a mut Unknow
     plan.overlay.unknown.get_or_insert(Unknown { outage: None, hides_revisions })
 }
 
-/// Answers a refresh that an outage or a pause keeps from the cluster. `Server.Get` of Argo CD 3.4 to 3.6 returns only when the
+/// Answers a refresh that the cluster will not do, or not before an outage or a pause ends. `Server.Get` of Argo CD 3.4 to 3.6 returns only when the
 /// annotation is gone, and its caller takes the status for that of the newest commit, so that has to be `Unknown`.
 pub(super) fn answer_refresh(plan: &mut StatusPlan, stored: &Object, facts: &Facts, now: Timestamp) {
     let Some(requested) = stored.annotation(annotation::REFRESH).map(Refresh::of) else { return };
@@ -83,13 +83,15 @@ pub(super) fn answer_refresh(plan: &mut StatusPlan, stored: &Object, facts: &Fac
         Link::Lost(outage) => outage.effect != OutageEffect::KeepsStatus || is_paused,
         Link::Uncertain | Link::Connected { .. } => is_paused,
     };
-    if !is_held {
+    let is_ignored = hold::is_ignored_by_cluster(plan, facts);
+    if !is_held && !is_ignored {
         if facts.outage().map_or_else(|| !facts.is_paused(), |outage| outage.grace != GraceState::Unlimited) {
             plan.look_again_at(after(now, REFRESH_INTERVAL));
         }
         return;
     }
-    let is_futile = matches!(facts.link, Link::Unrouted(_)) || Application::of(stored).skips_reconcile();
+    let is_futile =
+        !is_held || matches!(facts.link, Link::Unrouted(_)) || Application::of(stored).skips_reconcile();
     if !is_futile {
         owe_refresh(plan, stored, requested, now);
         plan.overlay.unknown.get_or_insert(Unknown { outage: None, hides_revisions: false });
@@ -109,15 +111,13 @@ fn owe_refresh(plan: &mut StatusPlan, stored: &Object, requested: Refresh, now: 
 }
 
 /// Makes a reachable cluster do the refresh that it owes, or send the report that ends the overlay.
-pub(super) fn ask_cluster(plan: &mut StatusPlan, stored: &Object, facts: &Facts, now: Timestamp) {
+pub(super) fn ask_cluster(plan: &mut StatusPlan, stored: &Object, facts: &Facts) {
     let Link::Connected { can_be_asked, .. } = facts.link else { return };
     if has_refresh(stored) {
         return;
     }
     let owed = if Application::of(stored).skips_reconcile() { None } else { plan.overlay.owed_refresh };
-    let is_failure_old =
-        sync::failure_shown_until(&plan.overlay).is_some_and(|end| !plan.wait_until(end, now));
-    let needs_report = is_failure_old
+    let needs_report = sync::failure_needs_report(&plan.overlay)
         || sync::blinds_rollout(&plan.overlay, stored, facts)
         || plan.overlay.outage().is_some()
         || owed != plan.overlay.owed_refresh;

@@ -16,9 +16,9 @@ use tiphys_rules::sync::resync::digest::{self, Scope};
 use tiphys_sync::backend::Error;
 use tiphys_sync::reconciler::{Recording, WRITE_TIMEOUT};
 
+use super::events::Before;
 use super::{StatusWriter, seal_as_own};
 use crate::fleet::sessions::Agent;
-use crate::metrics::LastSync;
 use crate::routing::status_queue::Urgency;
 use crate::sync::status::overlay::{Report, StatusPlan, SyncRequest};
 use crate::sync::status::unwritten::Unwritten;
@@ -170,9 +170,9 @@ impl StatusWriter {
         let desired = filter(desired);
         let accept = |mirror: &mut Mirror| mirror.accept(key.clone(), Desired::Present(Arc::new(desired)));
         let gate = self.backlog.gate(agent, key);
-        let last_sync = Mutex::new(None);
+        let before = Mutex::new(None);
         let decide = |existing: Option<&Object>| {
-            *last_sync.lock() = existing.map(LastSync::of);
+            *before.lock() = existing.map(Before::of);
             if existing.map(Object::resource_version) != known.as_deref().map(Object::resource_version) {
                 let (desired, newer) = self.with_overlay(incoming, copy, existing);
                 if newer.overlay != plan.overlay {
@@ -188,7 +188,7 @@ impl StatusWriter {
             gate.pass(existing, decision)
         };
         let written = reconciler.accept(key, accept, decide).await?;
-        self.record_ended_sync(last_sync.into_inner(), &written);
+        self.record_news(before.into_inner(), &written);
 
         let shown = Object { status: compose(&plan.reported, &plan.overlay), ..application.clone() };
         let end_requests = |existing: Option<&Object>, may_be_older: bool| {
@@ -229,14 +229,16 @@ impl StatusWriter {
         (desired, plan)
     }
 
-    /// Counts the sync whose end a report has brought, if any, and records an Event if it has failed on the cluster.
-    fn record_ended_sync(&self, before: Option<LastSync>, written: &WriteResult) {
-        if let (Some(before), WriteResult::Updated { object, .. }) = (before, written)
-            && let Some(sync) = self.sync_counts.count(&before, object)
-            && sync.phase.has_failed()
-            && split(object).1.sync.is_none()
-        {
-            self.inventory.agents().event_recorder.sync_failed(object);
+    /// Counts the sync whose end a report has brought, if any, and records Events for what has happened on the cluster.
+    fn record_news(&self, before: Option<Before>, written: &WriteResult) {
+        let (Some(before), WriteResult::Updated { object, .. }) = (before, written) else { return };
+        let ended = self.sync_counts.count(&before.last_sync, object).map(|sync| sync.phase);
+        let events = &self.inventory.agents().event_recorder;
+        for (reason, note) in before.steps_to(object, ended.as_ref()) {
+            events.cluster_step(object, reason, &note);
+        }
+        if ended.is_some_and(|phase| phase.has_failed()) && split(object).1.sync.is_none() {
+            events.sync_failed(object);
         }
     }
 
@@ -274,14 +276,14 @@ impl StatusWriter {
             {
                 operation_ids.begin_removal(existing);
             }
-            (decision, (crossing, existing.map(LastSync::of), result))
+            (decision, (crossing, existing.map(Before::of), result))
         };
         let write = || self.inventory.reconciler().apply_returning(key, Recording::InStore, &attempt);
         let done = retry_as_asked(WRITE_TIMEOUT, Error::retry_after, write).await;
         operation_ids.end_removal(key, self.inventory.application_store().get(key).as_deref());
 
-        let (written, (crossing, last_sync, result)) = done?;
-        self.record_ended_sync(last_sync, &written);
+        let (written, (crossing, before, result)) = done?;
+        self.record_news(before, &written);
         match crossing {
             Crossing::Crossed => self.requests.crossed(agent, key),
             Crossing::HasSeenAll => self.requests.answered(agent, key),

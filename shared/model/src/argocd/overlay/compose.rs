@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::wording::{self, AT_REVISION, CHANGE_HELD, LAST_KNOWN_STATE, LIST_SEPARATOR, REFRESH_PENDING};
 use super::{EndedSync, FailureKind, Hold, LocalSync, Overlay, QueuedSync, Reported, Unknown};
-use crate::argocd::field::{CONDITIONS, HEALTH, OPERATION_STATE, RECONCILED_AT, SYNC};
+use crate::argocd::field::{COMPARED_TO, CONDITIONS, HEALTH, OPERATION_STATE, RECONCILED_AT, SYNC};
 use crate::argocd::view::{list, time};
 use crate::argocd::{
     Comparison, Health, HealthStatus, OperationPhase, SyncStatus, time_text, unstarted_state,
@@ -32,10 +32,25 @@ pub fn compose(reported: &Reported, overlay: &Overlay) -> Option<PackedJson> {
         }
         match &overlay.sync {
             Some(LocalSync::Queued(queued)) => show_queued(status, queued),
-            Some(LocalSync::Failed(failed)) => show_failed(status, failed),
+            Some(LocalSync::Failed(failed)) => show_failed(status, failed, reported),
             None => {}
         }
+        if let Some(summary) = &overlay.summary {
+            show_summary(&mut status[HEALTH], summary);
+        }
     })
+}
+
+fn show_summary(health: &mut Value, summary: &str) {
+    let mut message = format!("{}{summary}", wording::SUMMARY);
+    let reported = Health::new(health).message();
+    if !reported.is_empty() {
+        message.extend([wording::REPORTED_MESSAGE, reported]);
+    }
+    if !health.is_object() {
+        *health = json!({});
+    }
+    health["message"] = json!(message);
 }
 
 /// Appends the overlay's conditions. The first of them ends with the reported states that the overlay has `replaced`.
@@ -131,15 +146,35 @@ fn show_queued(status: &mut Value, queued: &QueuedSync) {
     });
 }
 
-fn show_failed(status: &mut Value, failed: &EndedSync) {
+fn show_failed(status: &mut Value, failed: &EndedSync, reported: &Reported) {
     let is_terminated = failed.failure.kind == FailureKind::Terminated;
     let phase = if is_terminated { OperationPhase::Failed } else { OperationPhase::Error };
-    let ending = if failed.is_only_result { wording::ONLY_RESULT } else { "" };
-    let message = format!("{}{ending}", failed.failure);
-    status[OPERATION_STATE] = unstarted_state(&failed.operation, &phase, &message, failed.ended_at);
+    let mut state = unstarted_state(&failed.operation, &phase, &failed.failure.to_string(), failed.ended_at);
+    let result = &mut state["syncResult"];
+    let has_sources = !list(&status[SYNC][COMPARED_TO]["sources"]).is_empty();
+    match failed.revisions.as_slice() {
+        [] => {}
+        [revision] if !has_sources => {
+            result["revision"] = json!(revision);
+            // Principals of all releases look for a failure of theirs only in a status that has an empty `revision` somewhere.
+            notes_in(result)["revision"] = json!("");
+        }
+        revisions => result["revisions"] = json!(revisions),
+    }
+    if failed.has_later_report {
+        let field = |name| reported.0.as_ref().and_then(|report| report.parse(&[name]));
+        let replaced = json!({OPERATION_STATE: field(OPERATION_STATE), RECONCILED_AT: field(RECONCILED_AT)});
+        notes_in(result)[wording::REPLACED_FIELDS] = json!(replaced.to_string());
+    }
+    status[OPERATION_STATE] = state;
     // `argocd app sync` returns only after a comparison that is not older than the end of the operation
     // (`checkAppWaitConditions`, Argo CD 3.4 to 3.6).
     advance_comparison(status, failed.ended_at);
+}
+
+/// Returns the only free-form map in the result of a sync. Argo CD's server keeps it, and does not show it.
+fn notes_in(result: &mut Value) -> &mut Value {
+    &mut result["managedNamespaceMetadata"]["annotations"]
 }
 
 /// Moves the time of the last comparison forward to `earliest`, unless it is later.

@@ -8,7 +8,7 @@ use super::{
     OwedRefresh, QueuedSync, Refresh, Reported, Unknown,
 };
 use crate::Object;
-use crate::argocd::field::{COMPARED_TO, CONDITIONS, HEALTH, OPERATION_STATE, SYNC};
+use crate::argocd::field::{COMPARED_TO, CONDITIONS, HEALTH, OPERATION_STATE, RECONCILED_AT, SYNC};
 use crate::argocd::view::list;
 use crate::argocd::{Application, Comparison, Condition, OperationPhase, OperationState, SyncStatus};
 use crate::packed_json::PackedJson;
@@ -25,22 +25,31 @@ pub fn split_status(stored: Option<&PackedJson>) -> (Reported, Overlay) {
         return (Reported(stored.cloned()), overlay);
     };
     let mut reported = PackedJson::edit_fields(stored, &[SYNC, HEALTH, CONDITIONS], |status| {
+        let summary = take_summary(status);
         take_conditions(status, &mut overlay);
+        overlay.summary = summary;
     });
     if may_have_local_sync(&status.text()) {
         reported = PackedJson::edit_fields(reported.as_ref(), &[OPERATION_STATE], |status| {
             overlay.sync = local_sync(OperationState::new(&status[OPERATION_STATE]));
-            if overlay.sync.is_some() {
-                status[OPERATION_STATE] = Value::Null;
+            if overlay.sync.is_none() {
+                return;
+            }
+            let state = status[OPERATION_STATE].take();
+            if let Some(mut replaced) = replaced_fields(OperationState::new(&state)) {
+                status[OPERATION_STATE] = replaced[OPERATION_STATE].take();
+                status[RECONCILED_AT] = replaced[RECONCILED_AT].take();
             }
         });
     }
     (Reported(reported), overlay)
 }
 
-/// Returns true if a status has neither conditions nor a local sync, as most have. Searching its text is much cheaper than parsing it.
+/// Returns true if a status has no conditions, local sync or summary, like most. Searching its text is much cheaper than parsing it.
 pub(super) fn is_plain(status: &PackedJson) -> bool {
-    status.flag(|text| !text.contains(r#""conditions":["#) && !may_have_local_sync(text))
+    status.flag(|text| {
+        !text.contains(r#""conditions":["#) && !may_have_local_sync(text) && !text.contains(wording::SUMMARY)
+    })
 }
 
 fn may_have_local_sync(text: &str) -> bool {
@@ -61,6 +70,21 @@ pub fn is_superseded_message(message: &str) -> bool {
 /// Returns true if an agent has failed this sync without starting it, and no failure of Argo CD is hidden by that.
 pub fn is_mere_refusal(state: OperationState<'_>) -> bool {
     state.message().ends_with(wording::NO_EARLIER_FAILURE)
+}
+
+/// Removes the summary from the message of the health, and returns it.
+fn take_summary(status: &mut Value) -> Option<String> {
+    let health = status.get_mut(HEALTH)?.as_object_mut()?;
+    let message = health.get("message")?.as_str()?.strip_prefix(wording::SUMMARY)?.to_owned();
+    if let Some((summary, reported)) = message.split_once(wording::REPORTED_MESSAGE) {
+        health.insert("message".to_owned(), json!(reported));
+        return Some(summary.to_owned());
+    }
+    health.remove("message");
+    if health.is_empty() {
+        status[HEALTH] = Value::Null;
+    }
+    Some(message)
 }
 
 /// Moves the principal's conditions from the status into the overlay, and restores the states that they have replaced.
@@ -168,6 +192,18 @@ fn local_sync(state: OperationState<'_>) -> Option<LocalSync> {
         operation,
         ended_at: state.finished_at().unwrap_or_default(),
         failure: Failure { kind, detail: without_ending.unwrap_or(detail).to_owned() },
-        is_only_result: without_ending.is_some(),
+        revisions: state
+            .sync_result()
+            .iter()
+            .flat_map(|it| it.revisions().iter())
+            .map(str::to_owned)
+            .collect(),
+        has_later_report: without_ending.is_some() || replaced_fields(state).is_some(),
     }))
+}
+
+/// Returns the fields of the report that the state of a failure keeps, or `None` if it keeps none.
+fn replaced_fields(state: OperationState<'_>) -> Option<Value> {
+    let notes = &state.json()["syncResult"]["managedNamespaceMetadata"]["annotations"];
+    serde_json::from_str(notes[wording::REPLACED_FIELDS].as_str()?).ok().filter(Value::is_object)
 }

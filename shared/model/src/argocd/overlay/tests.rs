@@ -22,10 +22,17 @@ fn local_sync() -> impl Strategy<Value = LocalSync> {
             LocalSync::Queued(QueuedSync { operation: operation(), since, until, reason, is_terminating })
         },
     );
-    let failed = (time(), select(FailureKind::ALL.to_vec()), text(), any::<bool>()).prop_map(
-        move |(ended_at, kind, detail, is_only_result)| {
+    let revisions = collection::vec("[0-9a-f]{7}", 0..3);
+    let failed = (time(), select(FailureKind::ALL.to_vec()), text(), revisions, any::<bool>()).prop_map(
+        move |(ended_at, kind, detail, revisions, has_later_report)| {
             let failure = Failure { kind, detail };
-            LocalSync::Failed(EndedSync { operation: operation(), ended_at, failure, is_only_result })
+            LocalSync::Failed(EndedSync {
+                operation: operation(),
+                ended_at,
+                failure,
+                revisions,
+                has_later_report,
+            })
         },
     );
     prop_oneof![queued, failed]
@@ -41,6 +48,7 @@ prop_compose! {
         owed in option::of((select(vec![Refresh::Normal, Refresh::Hard]), time())),
         sync in option::of(local_sync()),
         notices in collection::vec((select(Notice::ALL.to_vec()), text(), option::of(time())), 0..4),
+        summary in option::of(text()),
     ) -> Overlay {
         let outage = outage.map(|(kind, cause, since)| Outage { kind, cause, since });
         let has_cause = outage.is_some() || owed.is_some();
@@ -51,6 +59,7 @@ prop_compose! {
             owed_refresh: owed.map(|(kind, since)| OwedRefresh { kind, since }),
             sync,
             notices: notices.collect(),
+            summary,
         }
     }
 }
@@ -61,6 +70,7 @@ prop_compose! {
         health in select(vec!["Healthy", "Degraded", "Unknown"]),
         revisions in collection::vec("[0-9a-f]{7}", 0..3),
         warning in option::of(text()),
+        message in option::of("[a-z|]{1,5}"),
     ) -> Value {
         let mut status = json!({
             "sync": {"status": sync, "revision": "a1", "comparedTo": {"source": {"path": "a&b"}}},
@@ -71,6 +81,9 @@ prop_compose! {
         });
         if !revisions.is_empty() {
             status["sync"] = json!({"status": sync, "revisions": revisions, "comparedTo": {"sources": [{}]}});
+        }
+        if let Some(message) = message {
+            status["health"]["message"] = json!(message);
         }
         if let Some(message) = warning {
             status["conditions"] = json!([{"type": "DependencyWarning", "message": message}]);
@@ -92,9 +105,9 @@ proptest! {
         prop_assert_eq!(compose(&found_report, &found_overlay), stored);
 
         if overlay.outage().is_some() {
-            report["health"].as_object_mut().unwrap().remove("lastTransitionTime");
+            report["health"].as_object_mut().unwrap().retain(|field, _| field == "status");
         }
-        if overlay.sync.is_some() {
+        if overlay.sync.as_ref().is_some_and(LocalSync::covers_last_operation) {
             report.as_object_mut().unwrap().remove("operationState");
         }
         prop_assert_eq!(found_report, reported(&report));
@@ -251,8 +264,8 @@ fn syncs_stored_by_0_2_0_are_read() {
         ("this sync was not sent to the cluster: why", FailureKind::NotSent, "why"),
         ("Operation terminated while it was queued", FailureKind::Terminated, ""),
     ] {
-        for (ending, is_only_result) in [("", false), (" (the cluster has no other result)", true)] {
-            let (_, overlay) = split_stored(&json!({
+        for (ending, has_later_report) in [("", false), (" (the cluster has no other result)", true)] {
+            let (_, overlay) = split_status(Some(&PackedJson::new(&json!({
                 "reconciledAt": STORED_AT,
                 "operationState": {
                     "operation": {"sync": {}},
@@ -262,10 +275,10 @@ fn syncs_stored_by_0_2_0_are_read() {
                     "finishedAt": STORED_AT,
                     "syncResult": {"revision": ""},
                 },
-            }));
+            }))));
             let Some(LocalSync::Failed(failed)) = overlay.sync else { panic!("no failure in {message}") };
             assert_eq!(failed.failure, Failure { kind, detail: detail.to_owned() });
-            assert_eq!(failed.is_only_result, is_only_result);
+            assert_eq!(failed.has_later_report, has_later_report);
         }
     }
 }
@@ -276,4 +289,17 @@ fn refusals_stored_by_agents_of_0_2_0_are_read() {
                    The sync before it has not failed";
     assert!(is_superseded_message(message));
     assert!(is_mere_refusal(OperationState::new(&json!({"message": message}))));
+}
+
+#[test]
+fn failure_with_commit_is_recognised_by_0_2_0() {
+    let failure = Failure { kind: FailureKind::Terminated, detail: String::new() };
+    let revisions = vec!["a1".to_owned()];
+    let ended_at = Timestamp::UNIX_EPOCH;
+    let failed = EndedSync { operation: json!({}), ended_at, failure, revisions, has_later_report: false };
+    let overlay = Overlay { sync: Some(LocalSync::Failed(failed)), ..Overlay::default() };
+    let stored = compose(&Reported::default(), &overlay).unwrap();
+    assert_eq!(stored.parse(&["operationState", "syncResult", "revision"]), Some(json!("a1")));
+    // Without this text, a rollout of that release would take the failure for the cluster's, and reject its change.
+    assert!(stored.text().contains(r#""revision":"""#));
 }

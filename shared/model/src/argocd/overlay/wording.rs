@@ -24,9 +24,17 @@ pub(super) const EDIT_HELD: &str = "the last edit is not deployed: ";
 pub(super) const DEPLOYMENT_HELD: &str = "the deployment waits: ";
 pub(super) const IN_TRANSIT: &str = "the cluster is about to compare the last edit";
 
+/// Begins the message of the health if that has a summary.
+pub(super) const SUMMARY: &str = "Tiphys: ";
+/// Separates the summary from the message that the cluster has reported.
+pub(super) const REPORTED_MESSAGE: &str = " | Argo CD: ";
+
 pub(super) const QUEUED_UNTIL: &str = "Queued until ";
 /// Takes the place of the time for a queued sync that has no limit.
 pub(super) const NO_LIMIT: &str = "the cluster starts it";
+/// The note in a failure's result that has, as JSON, the fields of the report which the failure replaces.
+pub(super) const REPLACED_FIELDS: &str = "tiphys.io/replaced-fields";
+/// Principals up to 0.2.0 end the message of a failure with this if the cluster has reported since, and has no last operation.
 pub(super) const ONLY_RESULT: &str = " (the cluster has no other result)";
 
 /// Begins the message of a sync that an agent fails because it comes too late.
@@ -69,7 +77,7 @@ impl FailureKind {
 }
 
 impl Notice {
-    pub(super) const ALL: [Self; 8] = [
+    pub(super) const ALL: [Self; 12] = [
         Self::SharedHydratorBranch,
         Self::IgnoredDependencies,
         Self::DeletionHeld,
@@ -78,6 +86,10 @@ impl Notice {
         Self::DuplicateController,
         Self::MissingCredentials,
         Self::MissingPlugin,
+        Self::AwaitsWave,
+        Self::AwaitsApproval,
+        Self::RolloutStopped,
+        Self::TwoOwners,
     ];
 
     /// Returns the type of the condition and, if agents use that type, too, the opening that tells the principal's from theirs.
@@ -91,6 +103,10 @@ impl Notice {
             Self::DuplicateController => (DUPLICATE_CONTROLLER, ""),
             Self::MissingCredentials => ("MissingCredentialsWarning", ""),
             Self::MissingPlugin => ("MissingPluginWarning", ""),
+            Self::AwaitsWave => ("WaitingForRollout", ""),
+            Self::AwaitsApproval => ("ApprovalRequiredWarning", ""),
+            Self::RolloutStopped => ("RolloutStoppedWarning", ""),
+            Self::TwoOwners => ("TwoOwnersWarning", ""),
         }
     }
 }

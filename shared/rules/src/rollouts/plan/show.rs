@@ -67,6 +67,7 @@ impl<'a> Planner<'a> {
             warnings: self.warnings(),
             change: change.map(|change| show_change(change, 100 * yes / self.clusters.len().max(1))),
             waiting_for: self.waiting_for(),
+            is_approval_due: self.notes.is_approval_due && state == Stage::Progressing,
             waves,
             applications: self.held().count() + self.unselected.len(),
             unselected: self.unselected.len(),

@@ -171,7 +171,10 @@ impl<'a> Planner<'a> {
             Outlook::Soaking => {
                 format!("wave {name} is healthy, and waits for its soak time of {:#}", wave.soak)
             }
-            Outlook::Unapproved(missing) => format!("wave {name} waits for the approval of {missing}"),
+            Outlook::Unapproved(missing) => {
+                self.notes.is_approval_due = true;
+                format!("wave {name} waits for the approval of {missing}")
+            }
         };
 
         if let Some(deadline) = policy.deadline {

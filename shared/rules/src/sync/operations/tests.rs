@@ -269,7 +269,10 @@ fn withdrawn_waiting_operation_spares_running_one() {
     let mut shown = cluster.clone();
     shown.set_field("operation", asked().field("operation").cloned());
     let shown = replaced(assign_id(&shown, None, "one"));
-    assert_eq!(withdraw_operation(&cluster, name(&shown).unwrap()), Decision::Nothing);
+    assert_eq!(
+        withdraw_operation(&cluster, name(&shown).unwrap(), WithdrawnState::Removed),
+        Decision::Nothing
+    );
     let terminated = terminate_operation(&cluster, terminated_name(&shown));
     assert_eq!(phase(&replaced(terminated)), Some("Terminating"));
 }
@@ -286,10 +289,12 @@ fn termination_is_not_shown_on_next_operation() {
 fn withdrawal_removes_only_named_operation() {
     let (first, second) = (automated("2026-01-01T01:00:00Z"), automated("2026-01-01T02:00:00Z"));
     let seen = name(&first).unwrap();
-    assert_eq!(withdraw_operation(&second, seen), Decision::Nothing);
-    let withdrawn = replaced(withdraw_operation(&first, seen));
-    assert_eq!((withdrawn.field("operation"), phase(&withdrawn)), (None, Some("Running")));
-    assert_eq!(withdraw_operation(&withdrawn, seen), Decision::Nothing);
+    let failed = WithdrawnState::FailedAt(Timestamp::UNIX_EPOCH);
+    assert_eq!(withdraw_operation(&second, seen, failed), Decision::Nothing);
+    assert!(!has_state(&replaced(withdraw_operation(&first, seen, WithdrawnState::Removed))));
+    let withdrawn = replaced(withdraw_operation(&first, seen, failed));
+    assert_eq!((withdrawn.field("operation"), phase(&withdrawn)), (None, Some("Failed")));
+    assert_eq!(withdraw_operation(&withdrawn, seen, failed), Decision::Nothing);
     // The next sync neither waits for the withdrawn one nor goes on with its state.
     let sync = json!({"sync": {"revision": "mended"}});
     assert!(!must_wait(&withdrawn, &sync, Some("next")));
@@ -318,7 +323,7 @@ fn withdrawal_removes_operation_and_nothing_else() {
 #[test]
 fn withdrawn_operation_is_not_shown_again() {
     let running = automated("2026-01-01T01:00:00Z");
-    let withdrawn = replaced(withdraw_operation(&running, name(&running).unwrap()));
+    let withdrawn = without_operation(&running);
     let mut shown = withdrawn.clone();
     copy_running_operation(&mut shown, &running, true);
     assert!(shown.field("operation").is_some());
@@ -330,7 +335,7 @@ fn withdrawn_operation_is_not_shown_again() {
 #[test]
 fn repeated_operation_after_withdrawal_is_new() {
     let running = automated("2026-01-01T01:00:00Z");
-    let withdrawn = replaced(withdraw_operation(&running, name(&running).unwrap()));
+    let withdrawn = without_operation(&running);
     assert!(needs_id(Some(&withdrawn), &running));
     assert!(matches!(requested(&replaced(assign_id(&running, None, "two"))), Requested::WithId(_)));
     assert!(!needs_id(Some(&running), &running) && !needs_id(None, &running));

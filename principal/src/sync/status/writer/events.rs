@@ -1,0 +1,91 @@
+//! Derives from two statuses the Events that Argo CD has recorded on the cluster, where its UI does not look. Pure.
+
+use tiphys_model::Object;
+use tiphys_model::argocd::{Application, HealthStatus, OperationPhase, OperationTimes};
+use tiphys_rules::pinning::short;
+
+use crate::metrics::LastSync;
+
+/// The parts of a status from before a write that tell what is new.
+#[derive(Clone, Debug)]
+pub(super) struct Before {
+    pub(super) last_sync: LastSync,
+    operation: OperationTimes,
+    /// It is `None` during an outage, whose end is no change of the health.
+    health: Option<HealthStatus>,
+}
+
+impl Before {
+    pub(super) fn of(application: &Object) -> Self {
+        let overview = Application::of(application).overview();
+        let health = if overview.outage().is_some() { None } else { overview.health.clone() };
+        Self { last_sync: LastSync::of(application), operation: overview.last_operation.clone(), health }
+    }
+
+    /// Returns the reason and the note of each routine Event for a status that has been `written`. `ended` is the phase of the sync
+    /// that has ended with that write, if one has.
+    pub(super) fn steps_to(
+        &self,
+        written: &Object,
+        ended: Option<&OperationPhase>,
+    ) -> Vec<(&'static str, String)> {
+        let application = Application::of(written);
+        let overview = application.overview();
+        let mut steps = Vec::new();
+
+        let has_started = overview.last_operation.started > self.operation.started;
+        let has_succeeded = ended == Some(&OperationPhase::Succeeded);
+        let status = application.status();
+        if (has_started || has_succeeded)
+            && let Some(state) = status.operation_state()
+        {
+            let operation = state.operation();
+            let revisions =
+                state.sync_result().map_or_else(|| operation.sync().revisions(), |it| it.revisions());
+            let revisions = revisions.iter().map(short).collect::<Vec<_>>().join(", ");
+            // Argo CD's server has recorded the start of a user's sync at the control plane.
+            if has_started && operation.is_automated() && !operation.is_progressive_sync() {
+                steps.push(("OperationStarted", format!("Initiated automated sync to '{revisions}'")));
+            }
+            if has_succeeded {
+                let what = if operation.sync().is_selective() { "Partial sync" } else { "Sync" };
+                steps.push(("OperationCompleted", format!("{what} operation to {revisions} succeeded")));
+            }
+        }
+        if let (Some(old), Some(new), None) = (&self.health, &overview.health, overview.outage())
+            && old != new
+        {
+            steps.push(("ResourceUpdated", format!("Updated health status: {old} -> {new}")));
+        }
+        steps
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn application(health: &str, second: u8, is_automated: bool) -> Object {
+        let operation = json!({"sync": {"revision": "a1"}, "initiatedBy": {"automated": is_automated}});
+        let state = json!({"startedAt": format!("2026-01-01T00:00:0{second}Z"), "operation": operation});
+        let status = json!({"health": {"status": health}, "operationState": state});
+        serde_json::from_value(json!({"metadata": {}, "status": status})).unwrap()
+    }
+
+    #[test]
+    fn only_what_is_new_becomes_an_event() {
+        let before = Before::of(&application("Healthy", 1, true));
+        let succeeded = Some(OperationPhase::Succeeded);
+        for (written, ended, expected) in [
+            (application("Healthy", 1, true), None, vec![]),
+            (application("Healthy", 2, true), None, vec!["Initiated automated sync to 'a1'"]),
+            (application("Healthy", 2, false), succeeded, vec!["Sync operation to a1 succeeded"]),
+            (application("Degraded", 1, true), None, vec!["Updated health status: Healthy -> Degraded"]),
+        ] {
+            let steps = before.steps_to(&written, ended.as_ref());
+            assert_eq!(Vec::from_iter(steps.iter().map(|(_, note)| note.as_str())), expected);
+        }
+    }
+}
