@@ -89,6 +89,7 @@ deployment-files:
 	promtool test rules test/alerts.yaml
 	hack/unit.sh
 	hack/argocd-annotations.sh
+	hack/tools.sh hack/argocd-examples.sh
 
 release-dry-run: ## The steps of a release that neither compile nor publish
 	hack/release/dry-run.sh
