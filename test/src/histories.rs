@@ -36,7 +36,7 @@ pub struct Round {
     pub outcome: anyhow::Result<()>,
 }
 
-/// Runs scenarios side by side. The first decides the mapping, the faults and the pauses. The logs go to `directory`.
+/// Runs scenarios side by side. The first decides the mapping, the rendering, the faults and the pauses. The logs go to `directory`.
 ///
 /// # Errors
 /// If the fleet does not start.

@@ -1,6 +1,7 @@
 //! Judges a history by five promises. Each has a module, and `timeline` and `availability` answer their questions about the past.
 
 mod availability;
+mod causes;
 mod convergence;
 mod holds;
 mod reasons;
@@ -47,6 +48,7 @@ pub enum Breach {
     PassedDependency,
     FalseSuccess,
     FalseStatus,
+    ResultWentBack,
     CommandWithoutEffect,
     NeverArrived,
     NoReason,
@@ -61,7 +63,9 @@ impl Breach {
             | Self::ClaimLost
             | Self::WorkloadLost => Promise::NoRegression,
             Self::PassedPause | Self::PassedRollout | Self::PassedDependency => Promise::Holds,
-            Self::FalseSuccess | Self::FalseStatus | Self::CommandWithoutEffect => Promise::Truth,
+            Self::FalseSuccess | Self::FalseStatus | Self::ResultWentBack | Self::CommandWithoutEffect => {
+                Promise::Truth
+            }
             Self::NeverArrived => Promise::Convergence,
             Self::NoReason => Promise::Reasons,
         }

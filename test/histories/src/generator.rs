@@ -16,14 +16,14 @@ use crate::step::{
 /// All steps begin, and all faults and pauses end, within this many seconds.
 const LENGTH: u64 = 180;
 
-/// Returns scripts that share one fleet, so they have the same mapping, faults and pauses. None has a feature of `without`.
+/// Returns scripts that share one fleet, so they have the same mapping, rendering, faults and pauses. None has a feature of `without`.
 /// A larger `count` only adds scripts.
 pub fn round(seed: u64, count: usize, without: &[Feature]) -> Vec<Script> {
     let mut rng = Rng::with_seed(seed);
-    let shared = draw_features(&mut rng, Features::default(), &[Feature::ByDestination], without);
+    let shared = draw_features(&mut rng, Features::default(), &Feature::OF_FLEET, without);
     let fleet_steps = draw_fleet_steps(&mut rng);
     let mut own = Feature::VARIANTS.to_vec();
-    own.retain(|feature| *feature != Feature::ByDestination);
+    own.retain(|feature| !Feature::OF_FLEET.contains(feature));
     let draw = |_| {
         let features = draw_features(&mut rng, shared.clone(), &own, without);
         draw_script(&mut rng, features, &fleet_steps)
@@ -44,7 +44,12 @@ fn draw_features(
             Feature::Db => 60,
             Feature::Rollout if !features.has(Feature::Automated) => 25,
             Feature::Rollout | Feature::Approval | Feature::AutoRollback => 50,
-            Feature::SelfHeal | Feature::FixedDb | Feature::TwoCanaries => 30,
+            Feature::SelfHeal
+            | Feature::FixedDb
+            | Feature::TwoCanaries
+            | Feature::Hooks
+            | Feature::NamesTaken => 30,
+            Feature::WithoutGit => 25,
         };
         let is_drawn = rng.u8(..100) < percent && !without.contains(&feature);
         if is_drawn && let Ok(more) = features.with(feature) {
@@ -143,7 +148,9 @@ impl Team {
         let mut urn = Vec::new();
         for target in intent.targets() {
             let is_recent = matches!(self.last_step, Some(Step::On(_, last)) if last == target);
-            let is_broken = intent.head.broken == Some(target.app) || intent.crashed.contains(&target);
+            let is_broken = intent.head.broken == Some(target.app)
+                || intent.crashed.contains(&target)
+                || intent.broken_hooks.contains_key(&target);
             urn.extend(std::iter::repeat_n(target, if is_recent || is_broken { 3 } else { 1 }));
         }
         pick(rng, &urn)
@@ -160,6 +167,7 @@ impl Team {
             Step::Commit(Change::Good | Change::BreakWeb | Change::AddClaim | Change::DropClaim, _) => 3,
             Step::Commit(Change::BreakDb, _) => 4,
             Step::Commit(Change::Revert, _) => 2 * in_incident,
+            Step::AddCluster(_) if intent.features.has(Feature::NamesTaken) => 8,
             Step::Commit(Change::Rename, _) | Step::Refresh(_) | Step::AddCluster(_) | Step::Delete(_) => 1,
             Step::Edit | Step::UnpinDb => 4,
             Step::PinDb => in_incident,
@@ -172,7 +180,8 @@ impl Team {
             Step::On(Operation::Pass, _) => 2 * after_release,
             Step::On(Operation::Crash, Target { app: App::Db, .. }) => 10,
             Step::On(Operation::Crash, _) => 3,
-            Step::On(Operation::Recover, _) => 6,
+            Step::On(Operation::Recover | Operation::HangHook | Operation::FailHook, _) => 6,
+            Step::On(Operation::MendHook, _) | Step::FreeNames => 5,
             Step::Rollout(RolloutCommand::Create) => 12 * in_incident,
             Step::Rollout(RolloutCommand::Approve) => 20 * has_past,
             Step::Rollout(RolloutCommand::Delete) => has_past,

@@ -62,6 +62,12 @@ pub enum Fact {
     /// The Application on the cluster has got a request for a refresh.
     RefreshArrived,
     RefreshDone,
+    /// The hook of a sync has begun, and does not end.
+    HookHangs,
+    /// A hook has ended, or is deleted.
+    HookEnded,
+    /// The Application at the control plane shows another result of a sync.
+    ResultShown(SyncResult),
     /// `tiphys apps` has shown the Application.
     Listed(Row),
 }
@@ -87,11 +93,20 @@ pub struct SyncRequest {
     pub is_automated: bool,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SyncResult {
+    pub phase: String,
+    /// The time as Argo CD writes it. All processes share one clock, so these texts have the order of their times.
+    pub finished_at: String,
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Row {
     pub sync: String,
     pub health: String,
     pub commit: Option<u32>,
+    #[serde(default)]
+    pub is_problem: bool,
     /// All explanations that the row has.
     pub message: String,
 }

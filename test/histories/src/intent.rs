@@ -1,6 +1,6 @@
 //! What a team has asked for with its steps so far: the commits, the specs and the clusters. It says nothing of what is deployed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
 
@@ -28,6 +28,12 @@ pub enum RolloutState {
     Deleted,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HookFault {
+    Hangs,
+    Fails,
+}
+
 #[derive(Clone, Debug)]
 pub struct Intent {
     pub features: Features,
@@ -43,6 +49,9 @@ pub struct Intent {
     pub rollout: RolloutState,
     pub(crate) paused: Vec<Cluster>,
     pub(crate) crashed: BTreeSet<Target>,
+    pub broken_hooks: BTreeMap<Target, HookFault>,
+    /// The Applications whose names their clusters have taken.
+    pub refused: BTreeSet<Target>,
     /// The Applications that a person has taken off the newest commit. Argo CD does not return them to it by itself.
     pub(crate) overridden: BTreeSet<Target>,
 }
@@ -65,6 +74,8 @@ impl Intent {
             rollout: RolloutState::NotCreated,
             paused: Vec::new(),
             crashed: BTreeSet::new(),
+            broken_hooks: BTreeMap::new(),
+            refused: BTreeSet::new(),
             overridden: BTreeSet::new(),
         }
     }
@@ -125,6 +136,7 @@ impl Intent {
                 ensure!(self.clusters.contains(&cluster), "the cluster has no Applications");
                 ensure!(!self.features.is_canary(cluster), "canaries stay");
             }
+            Step::FreeNames => ensure!(!self.refused.is_empty(), "no names are taken"),
             Step::On(operation, target) => self.check_operation(operation, target)?,
             Step::Rollout(RolloutCommand::Create) => {
                 ensure!(has(Feature::Rollout), "it needs the feature rollout");
@@ -181,6 +193,12 @@ impl Intent {
             Operation::Pass => ensure!(self.paused.contains(&target.cluster), "its cluster is not paused"),
             Operation::Crash => ensure!(!self.crashed.contains(&target), "it has crashed already"),
             Operation::Recover => ensure!(self.crashed.contains(&target), "it has not crashed"),
+            Operation::HangHook | Operation::FailHook => {
+                ensure!(self.features.has(Feature::Hooks), "it needs the feature hooks");
+                ensure!(!self.features.is_add_on(target.app), "no commit would repair an add-on");
+                ensure!(!self.broken_hooks.contains_key(&target), "its hook is broken already");
+            }
+            Operation::MendHook => ensure!(self.broken_hooks.contains_key(&target), "its hook is not broken"),
         }
         Ok(())
     }
@@ -199,6 +217,22 @@ impl Intent {
             Step::UnpinDb => self.db_revision = None,
             Step::AddCluster(cluster) => {
                 self.clusters.insert(cluster);
+                if self.features.has(Feature::NamesTaken) {
+                    self.refused.extend(self.apps().into_iter().map(|app| Target { cluster, app }));
+                }
+            }
+            Step::FreeNames => self.refused.clear(),
+            Step::On(Operation::HangHook, target) => {
+                self.broken_hooks.insert(target, HookFault::Hangs);
+            }
+            Step::On(Operation::FailHook, target) => {
+                self.broken_hooks.insert(target, HookFault::Fails);
+            }
+            Step::On(Operation::MendHook, target) => {
+                // Argo CD does not try a commit again whose sync has failed.
+                if self.broken_hooks.remove(&target) == Some(HookFault::Fails) {
+                    self.overridden.insert(target);
+                }
             }
             Step::Delete(cluster) => {
                 self.clusters.remove(&cluster);
@@ -249,12 +283,12 @@ impl Intent {
     pub fn repairs(&self) -> Vec<Step> {
         let mut steps =
             Vec::from_iter(self.crashed.iter().map(|&target| Step::On(Operation::Recover, target)));
-        if self.check(Step::UnpinDb).is_ok() {
-            steps.push(Step::UnpinDb);
-        }
+        steps.extend(self.broken_hooks.keys().map(|&target| Step::On(Operation::MendHook, target)));
+        steps.extend([Step::FreeNames, Step::UnpinDb].into_iter().filter(|&step| self.check(step).is_ok()));
         // `updateApplicationSetApplicationStatus` of Argo CD 3.4 takes an edit for deployed, because the old spec is still Synced.
         let has_lost_edit = self.is_edited_since_commit && self.features.has(Feature::RollingSync);
-        if self.head.broken.is_some() || !self.overridden.is_empty() || has_lost_edit {
+        let has_failing_hook = self.broken_hooks.values().any(|fault| *fault == HookFault::Fails);
+        if self.head.broken.is_some() || !self.overridden.is_empty() || has_lost_edit || has_failing_hook {
             steps.push(Step::Commit(Change::Good, Notice::Webhook));
         }
         steps

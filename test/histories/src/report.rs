@@ -51,8 +51,12 @@ impl Report<'_> {
         let mut last_rows: BTreeMap<Target, &Row> = BTreeMap::new();
         for Observation { at, target, fact } in &self.history.observations {
             let is_shown = match fact {
-                Fact::Runs(_) | Fact::ClaimDeleted => true,
-                Fact::ClaimCreated | Fact::RefreshArrived | Fact::RefreshDone => is_full,
+                Fact::Runs(_) | Fact::ClaimDeleted | Fact::HookHangs => true,
+                Fact::ClaimCreated
+                | Fact::RefreshArrived
+                | Fact::RefreshDone
+                | Fact::HookEnded
+                | Fact::ResultShown(_) => is_full,
                 Fact::SyncArrived(request) => is_full || !request.is_automated,
                 Fact::Listed(row) => is_full && last_rows.insert(*target, row) != Some(row),
             };
@@ -104,7 +108,10 @@ fn describe_fact(fact: &Fact) -> String {
         }
         Fact::RefreshArrived => "is asked for a refresh".to_owned(),
         Fact::RefreshDone => "has been refreshed".to_owned(),
-        Fact::Listed(Row { sync, health, commit, message }) => {
+        Fact::HookHangs => "hangs in its hook".to_owned(),
+        Fact::HookEnded => "has ended its hook".to_owned(),
+        Fact::ResultShown(result) => format!("shows the result {} of {}", result.phase, result.finished_at),
+        Fact::Listed(Row { sync, health, commit, message, .. }) => {
             format!("is listed as {sync}{}, {health}, {message:?}", describe_commit(*commit))
         }
     }

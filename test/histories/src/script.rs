@@ -19,6 +19,8 @@ use crate::step::{App, Cluster, RolloutCommand, Step, named, seconds};
 pub enum Feature {
     /// Destination-based mapping in the place of namespace-based mapping. All scenarios of a fleet agree on it.
     ByDestination,
+    /// The control plane renders the manifests. All scenarios of a fleet agree on it.
+    WithoutGit,
     Automated,
     SelfHeal,
     /// An ApplicationSet owns the Applications, and syncs the canaries first.
@@ -37,9 +39,16 @@ pub enum Feature {
     AutoRollback,
     /// The scenario begins with three clusters, of which two are canaries. Otherwise it has two clusters and one canary.
     TwoCanaries,
+    /// Each sync begins with a hook.
+    Hooks,
+    /// A cluster that is added refuses the Applications at first, because it has its own of these names.
+    NamesTaken,
 }
 
 impl Feature {
+    /// The features that all scenarios of a fleet agree on.
+    pub(crate) const OF_FLEET: [Self; 2] = [Self::ByDestination, Self::WithoutGit];
+
     /// Returns the feature without which this one has no meaning. It comes earlier in the enum.
     pub(crate) fn needs(self) -> Option<Self> {
         match self {
@@ -48,7 +57,13 @@ impl Feature {
             Self::Dependency => Some(Self::Db),
             Self::FixedDb => Some(Self::Dependency),
             Self::Approval | Self::AutoRollback | Self::TwoCanaries => Some(Self::Rollout),
-            Self::ByDestination | Self::Automated | Self::Db | Self::Rollout => None,
+            Self::ByDestination
+            | Self::WithoutGit
+            | Self::Automated
+            | Self::Db
+            | Self::Rollout
+            | Self::Hooks
+            | Self::NamesTaken => None,
         }
     }
 }
@@ -70,6 +85,8 @@ impl Features {
         all.0.insert(feature);
         let syncs_twice = all.has(Feature::Automated) && all.has(Feature::RollingSync);
         ensure!(!syncs_twice, "the features automated and rolling-sync exclude each other");
+        let lacks_order = all.has(Feature::WithoutGit) && all.has(Feature::Dependency);
+        ensure!(!lacks_order, "without-git keeps no order between commits, so it excludes dependency");
         Ok(all)
     }
 
@@ -123,10 +140,10 @@ pub struct Script {
 }
 
 impl Script {
-    /// Returns true if both scripts have the same mapping, and neither has a fault or a pause that would disturb the other.
+    /// Returns true if both scripts have the same kind of fleet, and neither has a fault or a pause that would disturb the other.
     pub fn can_share_fleet_with(&self, other: &Self) -> bool {
         let mut steps = self.steps.iter().chain(&other.steps);
-        self.features.has(Feature::ByDestination) == other.features.has(Feature::ByDestination)
+        Feature::OF_FLEET.iter().all(|&feature| self.features.has(feature) == other.features.has(feature))
             && !steps.any(|timed| matches!(timed.step, Step::Fleet(_)))
     }
 
@@ -180,7 +197,7 @@ mod tests {
             ("# nothing", "the script is empty"),
             ("features:", "no steps"),
             ("1s edit", "line 1: a script begins with"),
-            ("features: automatic", "\"automatic\" is none of by-destination, automated,"),
+            ("features: automatic", "\"automatic\" is none of by-destination, without-git, automated,"),
             ("features: self-heal", "self-heal needs automated"),
             ("features: by-destination automated rolling-sync", "exclude each other"),
             ("features:\n\n5 edit", "line 3: \"5\" is no time"),

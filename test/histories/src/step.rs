@@ -87,6 +87,11 @@ pub enum Operation {
     /// The workload is unhealthy, whatever its version, until it recovers.
     Crash,
     Recover,
+    /// The hook of each sync does not end, until it is mended.
+    HangHook,
+    /// The hook of each sync fails, until it is mended.
+    FailHook,
+    MendHook,
 }
 
 /// A step that concerns the scenario's ProgressiveRollout.
@@ -129,6 +134,8 @@ pub enum Step {
     AddCluster(Cluster),
     /// Deletes the Applications of a cluster, with their workloads.
     Delete(Cluster),
+    /// Deletes the Applications for which an added cluster refuses those of the team.
+    FreeNames,
     On(Operation, Target),
     Rollout(RolloutCommand),
     Fleet(FleetStep),
@@ -155,6 +162,7 @@ impl Step {
             Self::UnpinDb => "unpin-db".to_owned(),
             Self::AddCluster(_) => "add-cluster".to_owned(),
             Self::Delete(_) => "delete".to_owned(),
+            Self::FreeNames => "free-names".to_owned(),
             Self::On(operation, _) => operation.to_string(),
             Self::Rollout(command) => format!("rollout {command}"),
             Self::Fleet(FleetStep::Pause(_)) => "pause".to_owned(),
@@ -183,7 +191,7 @@ impl Step {
         let duration = Duration::from_secs(10);
         let mut steps = Vec::from_iter(Change::VARIANTS.iter().map(|&change| Self::Commit(change, notice)));
         steps.extend([Self::Refresh(notice), Self::Edit, Self::PinDb, Self::UnpinDb]);
-        steps.extend([Self::AddCluster(Cluster::Third), Self::Delete(cluster)]);
+        steps.extend([Self::AddCluster(Cluster::Third), Self::Delete(cluster), Self::FreeNames]);
         steps.extend(Operation::VARIANTS.iter().map(|&operation| Self::On(operation, target)));
         steps.extend(RolloutCommand::VARIANTS.iter().copied().map(Self::Rollout));
         let faults = ClusterFault::VARIANTS.iter().map(|&fault| FleetStep::Fault(fault, cluster, duration));
@@ -211,6 +219,7 @@ impl Display for Step {
             Self::Edit
             | Self::PinDb
             | Self::UnpinDb
+            | Self::FreeNames
             | Self::Rollout(_)
             | Self::Fleet(FleetStep::Pause(None) | FleetStep::Resume) => Ok(()),
         }
@@ -230,6 +239,7 @@ impl FromStr for Step {
             ["unpin-db"] => Self::UnpinDb,
             ["add-cluster", cluster] => Self::AddCluster(named(cluster)?),
             ["delete", cluster] => Self::Delete(named(cluster)?),
+            ["free-names"] => Self::FreeNames,
             ["rollout", command] => Self::Rollout(named(command)?),
             ["pause"] => Self::Fleet(FleetStep::Pause(None)),
             ["pause", cluster] => Self::Fleet(FleetStep::Pause(Some(named(cluster)?))),

@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use kube::Client;
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
+use tiphys_model::rendering::Rendering;
 
 use crate::argocd::{ArgoCd, settings};
 use crate::chaos::proxy::{Climate, Proxy};
@@ -37,8 +38,15 @@ impl Layout {
     /// Starts the installation with Tiphys on the first two clusters.
     pub(super) async fn with_tiphys(binary: &Path, logs: &Path) -> anyhow::Result<Self> {
         let servers = Servers::real_from(0)?;
-        let mut fleet =
-            ProcessFleet::start(servers, binary, logs, &[CLUSTER], Mapping::ByDestination).await?;
+        let mut fleet = ProcessFleet::start(
+            servers,
+            binary,
+            logs,
+            &[CLUSTER],
+            Mapping::ByDestination,
+            Rendering::Cluster,
+        )
+        .await?;
         let cluster = fleet.clusters.pop().context("the fleet has no cluster")?;
         Ok(Self {
             control: fleet.control,

@@ -10,6 +10,7 @@ use kube::{Client, Config};
 use tiphys_histories::history::{Action, Outcome};
 use tiphys_histories::script::{Feature, Features, Script};
 use tiphys_histories::step::{Cluster, ClusterFault, FleetStep, Step};
+use tiphys_model::rendering::Rendering;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
@@ -54,7 +55,10 @@ impl Fleet {
         let mapping =
             if features.has(Feature::ByDestination) { Mapping::ByDestination } else { Mapping::ByNamespace };
         let names: Vec<String> = Cluster::ALL.iter().map(Cluster::to_string).collect();
-        let fleet = ProcessFleet::start(Servers::Embedded, binary, directory, &names, mapping).await?;
+        let rendering =
+            if features.has(Feature::WithoutGit) { Rendering::ControlPlane } else { Rendering::Cluster };
+        let fleet =
+            ProcessFleet::start(Servers::Embedded, binary, directory, &names, mapping, rendering).await?;
         let members =
             fleet.clusters.into_iter().map(|ManagedCluster { client, agent, link, argocd, .. }| Member {
                 client,

@@ -5,6 +5,7 @@ use tiphys_histories::intent::{Commit, Intent};
 use tiphys_histories::script::{Feature, Features};
 use tiphys_histories::step::{App, Cluster, Target, named};
 use tiphys_model::Object;
+use tiphys_model::argocd::annotation;
 
 use super::pods;
 use crate::installation::realm::ARGOCD;
@@ -31,7 +32,7 @@ pub(super) fn namespace(features: &Features, cluster: Cluster) -> String {
 }
 
 /// Returns the manifests of a directory. Jsonnet takes a parameter from the spec as Helm does, and needs no process to render it.
-pub(super) fn jsonnet(app: App, commit: Commit) -> String {
+pub(super) fn jsonnet(app: App, commit: Commit, features: &Features) -> String {
     let labels = json!({"app": app.to_string()});
     let image = pods::image(commit.number, "EDIT", commit.broken == Some(app));
     let mut manifests = vec![json!({
@@ -51,7 +52,24 @@ pub(super) fn jsonnet(app: App, commit: Commit) -> String {
             "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
         }));
     }
+    if features.has(Feature::Hooks) {
+        manifests.push(json!({
+            "apiVersion": "batch/v1", "kind": "Job",
+            "metadata": {"name": app.to_string(), "annotations": {"argocd.argoproj.io/hook": "PreSync"}},
+            "spec": {"template": {"spec": {"restartPolicy": "Never", "containers": pods::containers("hook")}}},
+        }));
+    }
     json!(manifests).to_string().replace("EDIT", r#"" + std.extVar("edit") + ""#)
+}
+
+/// Returns an Application of the cluster's own, which has the name of a team's, and which the agent must not adopt.
+pub(super) fn namesake(team: &str, target: Target) -> Value {
+    let annotations = json!({annotation::ADOPTION_POLICY: "never", annotation::SKIP_RECONCILE: "true"});
+    json!({
+        "apiVersion": "argoproj.io/v1alpha1", "kind": "Application",
+        "metadata": {"name": application_name(team, target), "namespace": ARGOCD, "annotations": annotations},
+        "spec": {"project": "default", "destination": {"name": "in-cluster"}},
+    })
 }
 
 pub(super) fn rollout(team: &str, features: &Features) -> Object {
@@ -142,6 +160,10 @@ impl Specs<'_> {
         if features.has(Feature::Automated) {
             let automated = json!({"prune": true, "selfHeal": features.has(Feature::SelfHeal)});
             template["spec"]["syncPolicy"] = json!({"automated": automated});
+        }
+        if features.has(Feature::Hooks) {
+            // Argo CD's default retries would outlast the scenario.
+            template["spec"]["syncPolicy"]["retry"] = json!({"limit": 1, "backoff": {"duration": "2s"}});
         }
         template
     }

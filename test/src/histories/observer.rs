@@ -13,7 +13,8 @@ use kube::{Client, ResourceExt as _};
 use serde::Deserialize;
 use serde_json::json;
 use tiphys_histories::checker::lagging;
-use tiphys_histories::history::{Fact, Outcome, Row, SyncRequest};
+use tiphys_histories::history::{Fact, Outcome, Row, SyncRequest, SyncResult};
+use tiphys_histories::intent::HookFault;
 use tiphys_histories::step::{Cluster, Target, named};
 use tiphys_kube::client::is_not_found;
 use tiphys_model::argocd::annotation;
@@ -38,8 +39,10 @@ pub(super) async fn observe(fleet: &Fleet, recorders: &Arc<Recorders>) -> anyhow
             Observer { cluster, client: fleet.client(cluster).clone(), recorders: Arc::clone(recorders) };
         watches.spawn(observer.clone().watch_deployments());
         watches.spawn(observer.clone().watch_claims());
+        watches.spawn(observer.clone().watch_hooks());
         watches.spawn(observer.watch_requests());
     }
+    watches.spawn(watch_results(fleet.control.client(), Arc::clone(recorders)));
     loop {
         sleep(LIST_INTERVAL).await;
         if let Some(ended) = watches.try_join_next() {
@@ -60,6 +63,7 @@ struct Listed {
     sync: String,
     health: String,
     revision: String,
+    problem: Option<String>,
     error: Option<String>,
     reason: Option<String>,
     dependencies: Option<String>,
@@ -94,8 +98,31 @@ pub(super) async fn list_applications(fleet: &Fleet, recorders: &Recorders) -> a
         messages.dedup();
         let message = messages.join("; ");
         let commit = recorder.commit_of(&listed.revision);
-        recorder
-            .observe(target, Fact::Listed(Row { sync: listed.sync, health: listed.health, commit, message }));
+        let is_problem = listed.problem.is_some();
+        recorder.observe(
+            target,
+            Fact::Listed(Row { sync: listed.sync, health: listed.health, commit, is_problem, message }),
+        );
+    }
+    Ok(())
+}
+
+/// Records each result of a sync that an Application at the control plane shows, as a notification would.
+async fn watch_results(control: Client, recorders: Arc<Recorders>) -> anyhow::Result<()> {
+    let mut known = BTreeMap::new();
+    let mut updates = pin!(updates(&control, "Application"));
+    while let Some(Update { object, .. }) = updates.try_next().await? {
+        let state = &object.data["status"]["operationState"];
+        let (Some(phase @ ("Succeeded" | "Failed" | "Error")), Some(finished_at)) =
+            (state["phase"].as_str(), state["finishedAt"].as_str())
+        else {
+            continue;
+        };
+        let result = SyncResult { phase: phase.to_owned(), finished_at: finished_at.to_owned() };
+        if known.insert(object.uid(), result.clone()).as_ref() != Some(&result) {
+            let (recorder, target) = find_application(&recorders, &object.name_any())?;
+            recorder.observe(target, Fact::ResultShown(result));
+        }
     }
     Ok(())
 }
@@ -118,20 +145,20 @@ struct Update {
     is_deleted: bool,
 }
 
-impl Observer {
-    fn updates(&self, kind: &str) -> impl Stream<Item = watcher::Result<Update>> + use<> {
-        let api = Api::<DynamicObject>::all_with(self.client.clone(), &resource(kind));
-        watcher::watcher(api, watcher::Config::default()).try_filter_map(|event| {
-            std::future::ready(Ok(match event {
-                Event::Apply(object) | Event::InitApply(object) => {
-                    Some(Update { is_deleted: object.metadata.deletion_timestamp.is_some(), object })
-                }
-                Event::Delete(object) => Some(Update { object, is_deleted: true }),
-                Event::Init | Event::InitDone => None,
-            }))
-        })
-    }
+fn updates(client: &Client, kind: &str) -> impl Stream<Item = watcher::Result<Update>> + use<> {
+    let api = Api::<DynamicObject>::all_with(client.clone(), &resource(kind));
+    watcher::watcher(api, watcher::Config::default()).try_filter_map(|event| {
+        std::future::ready(Ok(match event {
+            Event::Apply(object) | Event::InitApply(object) => {
+                Some(Update { is_deleted: object.metadata.deletion_timestamp.is_some(), object })
+            }
+            Event::Delete(object) => Some(Update { object, is_deleted: true }),
+            Event::Init | Event::InitDone => None,
+        }))
+    })
+}
 
+impl Observer {
     fn find_workload(&self, object: &DynamicObject) -> anyhow::Result<(&Recorder, Target)> {
         let team = object.namespace().unwrap_or_default();
         let recorder = self.recorders.of_team(&team).with_context(|| format!("{team} is no team"))?;
@@ -141,7 +168,7 @@ impl Observer {
     /// Also writes the status of each Deployment, after recording it. So Argo CD never knows of a health before the history does.
     async fn watch_deployments(self) -> anyhow::Result<()> {
         let mut known = BTreeMap::new();
-        let mut updates = pin!(self.updates("Deployment"));
+        let mut updates = pin!(updates(&self.client, "Deployment"));
         while let Some(Update { object, is_deleted }) = updates.try_next().await? {
             let (recorder, target) = self.find_workload(&object)?;
             let workload = pods::workload(&object).context("a Deployment has an unknown image")?;
@@ -168,7 +195,7 @@ impl Observer {
 
     async fn watch_claims(self) -> anyhow::Result<()> {
         let mut known = BTreeMap::new();
-        let mut updates = pin!(self.updates("PersistentVolumeClaim"));
+        let mut updates = pin!(updates(&self.client, "PersistentVolumeClaim"));
         while let Some(Update { object, is_deleted }) = updates.try_next().await? {
             if known.insert(object.uid(), is_deleted) != Some(is_deleted) {
                 let (recorder, target) = self.find_workload(&object)?;
@@ -178,10 +205,44 @@ impl Observer {
         Ok(())
     }
 
+    /// Ends each hook in the place of its pod, unless it is to hang.
+    async fn watch_hooks(self) -> anyhow::Result<()> {
+        let mut hanging = BTreeSet::new();
+        let mut updates = pin!(updates(&self.client, "Job"));
+        while let Some(Update { object, is_deleted }) = updates.try_next().await? {
+            let (recorder, target) = self.find_workload(&object)?;
+            if is_deleted || object.data["status"]["conditions"].is_array() {
+                if hanging.remove(&object.uid()) {
+                    recorder.observe(target, Fact::HookEnded);
+                }
+                continue;
+            }
+            let fault = recorder.broken_hooks.lock().get(&target).copied();
+            let ending = match fault {
+                Some(HookFault::Hangs) => {
+                    if hanging.insert(object.uid()) {
+                        recorder.observe(target, Fact::HookHangs);
+                    }
+                    continue;
+                }
+                Some(HookFault::Fails) => "Failed",
+                None => "Complete",
+            };
+            let patch = Patch::Merge(json!({"status": {"conditions": [{"type": ending, "status": "True"}]}}));
+            let jobs = workloads(&self.client, "Job", &recorder.team);
+            if let Err(error) = jobs.patch_status(&object.name_any(), &PatchParams::default(), &patch).await
+                && !is_not_found(&error)
+            {
+                return Err(error.into());
+            }
+        }
+        Ok(())
+    }
+
     async fn watch_requests(self) -> anyhow::Result<()> {
         let mut known = BTreeMap::new();
         let mut refreshing = BTreeSet::new();
-        let mut updates = pin!(self.updates("Application"));
+        let mut updates = pin!(updates(&self.client, "Application"));
         while let Some(Update { object, .. }) = updates.try_next().await? {
             let (recorder, target) = find_application(&self.recorders, &object.name_any())?;
             if object.annotations().contains_key(annotation::REFRESH) {

@@ -1,10 +1,12 @@
 //! Collects the histories of a round while it runs.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tiphys_histories::history::{Action, Fact, History, Observation};
+use tiphys_histories::intent::HookFault;
 use tiphys_histories::step::Target;
 use tokio::time::{Instant, sleep};
 
@@ -42,6 +44,7 @@ impl Recorders {
         let recorder = |(number, scenario): (usize, &Scenario)| Recorder {
             team: format!("team{number}"),
             clock: clock.clone(),
+            broken_hooks: Mutex::default(),
             revisions: Mutex::default(),
             history: Mutex::new(History {
                 origin: scenario.origin.clone(),
@@ -69,6 +72,7 @@ pub(super) struct Recorder {
     /// The name of the team, of its rollout, and of the namespace of its workloads.
     pub(super) team: String,
     pub(super) clock: Clock,
+    pub(super) broken_hooks: Mutex<BTreeMap<Target, HookFault>>,
     /// The IDs of the commits, the first one first.
     revisions: Mutex<Vec<String>>,
     history: Mutex<History>,

@@ -5,6 +5,7 @@ mod operations;
 mod releases;
 mod rollout;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -38,6 +39,8 @@ pub(super) struct Team<'a> {
     intent: Intent,
     /// The Applications or ApplicationSets, as the team has last applied them.
     applied: Vec<Value>,
+    /// The Applications whose names are taken on their clusters.
+    namesakes: BTreeSet<Target>,
 }
 
 /// The result of a step, as in [`Action`].
@@ -63,8 +66,15 @@ impl<'a> Team<'a> {
             create_namespace(fleet.client(cluster), &recorder.team).await?;
         }
         let git = Git::create(&fleet.directory, &format!("{}-", recorder.team)).await?;
-        let mut team =
-            Self { fleet, script, recorder, git, intent: Intent::new(&script.features), applied: Vec::new() };
+        let mut team = Self {
+            fleet,
+            script,
+            recorder,
+            git,
+            intent: Intent::new(&script.features),
+            applied: Vec::new(),
+            namesakes: BTreeSet::new(),
+        };
         team.commit().await?;
         team.apply_specs().await?;
         for target in team.intent.targets() {
@@ -161,7 +171,8 @@ impl<'a> Team<'a> {
                 self.apply_specs().await?;
                 Ok(Taken { outcome: Outcome::Done, commit: self.intent.db_revision })
             }
-            Step::Edit | Step::UnpinDb | Step::AddCluster(_) | Step::Delete(_) => {
+            Step::Edit | Step::UnpinDb | Step::AddCluster(_) | Step::Delete(_) | Step::FreeNames => {
+                self.apply_namesakes().await?;
                 self.apply_specs().await?;
                 Ok(Outcome::Done.into())
             }

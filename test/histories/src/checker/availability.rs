@@ -4,7 +4,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::history::{Action, History};
-use crate::step::{Cluster, FleetStep, Step};
+use crate::script::Feature;
+use crate::step::{Cluster, FleetStep, Operation, Step};
 
 /// A request has had its effect, and a status has arrived, after this much undisturbed time. It allows for a busy machine.
 pub(super) const REACTION: Duration = Duration::from_secs(20);
@@ -35,8 +36,12 @@ pub(super) fn pauses(history: &History, cluster: Cluster) -> impl Iterator<Item 
 pub(super) struct Disturbances(Vec<Range<Duration>>);
 
 impl Disturbances {
-    /// Returns the times in which something between the control plane and the cluster's workloads was down.
-    pub(super) fn outages(history: &History, cluster: Cluster) -> Self {
+    pub(super) fn none() -> Self {
+        Self(Vec::new())
+    }
+
+    /// Returns the times in which a link or a process between the control plane and the cluster's workloads was down.
+    pub(super) fn faults(history: &History, cluster: Cluster) -> Self {
         let is_outage = |action: &&Action| action.step.is_outage_of(cluster);
         let with_recovery = |fault: &Action| {
             let recovery = fault.ended.saturating_sub(fault.began).clamp(RECOVERY.start, RECOVERY.end);
@@ -45,10 +50,38 @@ impl Disturbances {
         Self(history.actions.iter().filter(is_outage).map(with_recovery).collect())
     }
 
-    pub(super) fn outages_and_pauses(history: &History, cluster: Cluster) -> Self {
-        let mut all = Self::outages(history, cluster);
-        all.0.extend(pauses(history, cluster).map(|pause| pause.command.began..pause.until + RECOVERY.start));
+    /// Returns the times of the [faults](Self::faults), and those in which the cluster's hooks were broken or it refused Applications.
+    pub(super) fn outages(history: &History, cluster: Cluster) -> Self {
+        let mut all = Self::faults(history, cluster);
+        for action in &history.actions {
+            let remedy = match action.step {
+                Step::On(Operation::HangHook | Operation::FailHook, target) if target.cluster == cluster => {
+                    Step::On(Operation::MendHook, target)
+                }
+                Step::AddCluster(added) if added == cluster && history.features.has(Feature::NamesTaken) => {
+                    Step::FreeNames
+                }
+                _ => continue,
+            };
+            let mended = history.actions.iter().find(|it| it.step == remedy && it.began >= action.began);
+            all.0.push(action.began..mended.map_or(history.end, |mended| mended.ended) + RECOVERY.start);
+        }
         all
+    }
+
+    pub(super) fn outages_and_pauses(history: &History, cluster: Cluster) -> Self {
+        Self::outages(history, cluster).and_pauses(history, cluster)
+    }
+
+    pub(super) fn and_pauses(mut self, history: &History, cluster: Cluster) -> Self {
+        self.0
+            .extend(pauses(history, cluster).map(|pause| pause.command.began..pause.until + RECOVERY.start));
+        self
+    }
+
+    /// Returns true if a status at this time may still tell of a disturbance.
+    pub(super) fn are_felt_at(&self, time: Duration) -> bool {
+        self.overlapping(time.saturating_sub(REACTION)..time + WATCH_LAG).is_some()
     }
 
     /// Returns the time by which something that began at `start` has had its effect.

@@ -1,14 +1,14 @@
 //! Promise 5: while a cluster has not reached the wanted version, `tiphys apps` gives the reason.
 //!
-//! The checker cannot understand a message. It requires one that the Application did not have at rest, and that names a pause.
+//! The checker cannot understand a message. It requires the words of a cause that the history has, as `causes` knows them.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::availability::{REACTION, WATCH_LAG, pauses};
+use super::availability::{WATCH_LAG, pauses};
+use super::causes::{Cause, certain_cause, names_true_cause};
 use super::timeline::Timeline;
 use super::{Breach, Exception, Verdict};
-use crate::history::{Fact, Row, Version, Workload, or_nothing};
+use crate::history::{Fact, Row, Version, or_nothing};
 use crate::script::Feature;
 use crate::step::{Cluster, Notice, Step, Target};
 
@@ -16,22 +16,15 @@ use crate::step::{Cluster, Notice, Step, Target};
 const REFRESH_TIME: Duration = Duration::from_secs(8);
 
 pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
-    let at_rest = messages_at_rest(timeline);
     for target in timeline.targets() {
         for (at, row) in timeline.rows(target) {
-            check_row(timeline, target, at, row, &at_rest, verdict);
+            check_row(timeline, target, at, row, verdict);
+            check_certain_cause(timeline, target, at, row, verdict);
         }
     }
 }
 
-fn check_row(
-    timeline: &Timeline<'_>,
-    target: Target,
-    at: Duration,
-    row: &Row,
-    at_rest: &BTreeSet<&str>,
-    verdict: &mut Verdict,
-) {
+fn check_row(timeline: &Timeline<'_>, target: Target, at: Duration, row: &Row, verdict: &mut Verdict) {
     let since = timeline.outages(target.cluster).settled_before(at);
     let Some(wanted) = timeline.intent(since).wanted(target) else { return };
     let is_wanted_at = |time| timeline.intent(time).wanted(target).is_some_and(|now| now.includes(wanted));
@@ -46,7 +39,7 @@ fn check_row(
     let mut following = timeline.rows(target).filter(|(time, _)| (at..=deadline).contains(time));
     let is_paused =
         pauses(timeline.history, target.cluster).any(|it| it.command.began < since && deadline < it.until);
-    let is_explained = following.any(|(time, row)| explains(timeline, target, time, row, at_rest, is_paused));
+    let is_explained = following.any(|(time, row)| explains(timeline, target, time, row, is_paused));
     if moves_soon || is_explained || deadline > timeline.history.end || !is_wanted_at(deadline) {
         return;
     }
@@ -71,44 +64,33 @@ fn check_row(
     verdict.report(Breach::NoReason, target, at, detail);
 }
 
-fn explains(
-    timeline: &Timeline<'_>,
-    target: Target,
-    at: Duration,
-    row: &Row,
-    at_rest: &BTreeSet<&str>,
-    is_paused: bool,
-) -> bool {
+fn explains(timeline: &Timeline<'_>, target: Target, at: Duration, row: &Row, is_paused: bool) -> bool {
     // Argo CD alone says no more than that of an Application that waits for somebody's sync.
     let needs_sync = !timeline.has(Feature::Automated) || timeline.intent(at).overridden.contains(&target);
     if needs_sync && row.sync == "OutOfSync" {
         return true;
     }
     if is_paused {
-        return row.message.to_lowercase().contains("pause");
+        return Cause::Pause.is_named_in(&row.message);
     }
-    !row.message.is_empty() && !at_rest.contains(row.message.as_str())
+    names_true_cause(timeline, target, at, &row.message)
 }
 
-/// Returns the messages that Applications have had while all workloads were healthy at their wanted versions.
-fn messages_at_rest<'a>(timeline: &Timeline<'a>) -> BTreeSet<&'a str> {
-    let is_at_rest = |at: Duration| {
-        let intent = timeline.intent(at);
-        let since = at.saturating_sub(REACTION);
-        // The dependent then says why its next commit will wait.
-        if intent.has_db_left_branch() && timeline.has(Feature::Dependency) {
-            return false;
-        }
-        intent.targets().into_iter().all(|target| {
-            let wanted = Workload { version: intent.version(target.app), is_healthy: true };
-            timeline.outages_and_pauses(target.cluster).settled_before(at) == since
-                && timeline.workload(target, since).is_some()
-                && !timeline.ran(target, since..=at, |it| it != wanted)
-        })
-    };
-    let rows = timeline.targets().into_iter().flat_map(|target| timeline.rows(target));
-    let at_rest = rows.filter(|(at, _)| at.is_zero() || (*at > REACTION && is_at_rest(*at)));
-    at_rest.map(|(_, row)| row.message.as_str()).collect()
+/// A hook that hangs has to be named. A refusal also has to be listed as a problem, because it never ends by itself.
+fn check_certain_cause(
+    timeline: &Timeline<'_>,
+    target: Target,
+    at: Duration,
+    row: &Row,
+    verdict: &mut Verdict,
+) {
+    let Some(cause) = certain_cause(timeline, target, at) else { return };
+    if !cause.is_named_in(&row.message) || (cause == Cause::Refusal && !row.is_problem) {
+        let listed = if row.is_problem { "as a problem" } else { "as no problem" };
+        let detail =
+            format!("waited for a {cause:?}, and was listed {listed} with the message {:?}", row.message);
+        verdict.report(Breach::NoReason, target, at, detail);
+    }
 }
 
 /// Returns true if the workload lacks only commits of which Argo CD may not have heard.

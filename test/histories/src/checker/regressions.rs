@@ -33,6 +33,9 @@ pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
             | Fact::SyncArrived(_)
             | Fact::RefreshArrived
             | Fact::RefreshDone
+            | Fact::HookHangs
+            | Fact::HookEnded
+            | Fact::ResultShown(_)
             | Fact::Listed(_) => {}
         }
     }
@@ -119,7 +122,9 @@ fn may_go_back(timeline: &Timeline<'_>, deployment: &Deployment, from: Version) 
             |version: Version| !to.includes(version) || (other.app == App::Db && from.edit > to.edit);
         let was_unhealthy = timeline.ran(other, since..=at, |it| !it.is_healthy && has_change(it.version));
         let was_terminated = timeline.has_attempt(&[Step::On(Operation::Terminate, other)], since..=at);
-        !features.is_add_on(other.app) && (was_unhealthy || was_terminated)
+        let may_have_failed =
+            timeline.has_attempt(&[Step::On(Operation::FailHook, other)], Duration::ZERO..=at);
+        !features.is_add_on(other.app) && (was_unhealthy || was_terminated || may_have_failed)
     };
     features.has(Feature::AutoRollback) && timeline.targets().into_iter().any(gave_cause)
 }

@@ -3,7 +3,7 @@
 use super::Breach::*;
 use super::Exception::*;
 use super::*;
-use crate::history::{Action, Fact, Observation, Outcome, Row, SyncRequest, Version, Workload};
+use crate::history::{Action, Fact, Observation, Outcome, Row, SyncRequest, SyncResult, Version, Workload};
 use crate::intent::Intent;
 use crate::report::{Detail, Report};
 use crate::script::Features;
@@ -61,6 +61,10 @@ fn fact(text: &str) -> Fact {
         ["gone"] => Fact::Runs(None),
         ["refresh"] => Fact::RefreshArrived,
         ["refreshed"] => Fact::RefreshDone,
+        ["hangs"] => Fact::HookHangs,
+        ["shows", time] => {
+            Fact::ResultShown(SyncResult { phase: "Failed".to_owned(), finished_at: time.to_owned() })
+        }
         ["claim"] => Fact::ClaimCreated,
         ["unclaim"] => Fact::ClaimDeleted,
         [kind @ ("manual" | "automated"), commit] => {
@@ -70,6 +74,7 @@ fn fact(text: &str) -> Fact {
             sync: sync.to_owned(),
             health: "Healthy".to_owned(),
             commit: commit.parse().ok(),
+            is_problem: sync != "Synced",
             message: message.join(" "),
         }),
         _ => panic!("{text:?} is no fact"),
@@ -630,7 +635,13 @@ fn cluster_that_is_behind_must_have_reason() {
     };
     case.breaks("50 edge-2/web listed Synced 1", NoReason);
     case.breaks("50 edge-2/web listed Synced 1 pinned", NoReason);
-    case.keeps("50 edge-2/web listed Synced 1 waits for the canaries");
+    case.keeps("50 edge-2/web listed Synced 1 rollout gives this cluster v2 with wave production");
+    for untrue in
+        ["holds v2 for the approval of qa", "has rejected v2", "cluster is disconnected", "is paused"]
+    {
+        case.breaks(&format!("50 edge-2/web listed Synced 1 {untrue}"), NoReason);
+    }
+    case.keeps("12 edge-1/web fails 2; 50 edge-2/web listed Synced 1 has rejected v2");
     case.breaks("50 edge-2/web listed Synced 1 idle; 90 edge-1/web runs 2; 90 edge-2/web runs 2; 200 edge-1/web listed Synced 2 idle", NoReason);
     case.keeps("15 edge-2/web listed Synced 1");
     case.breaks("5 pause; 50 edge-2/web listed Synced 1 something", NoReason);
@@ -700,10 +711,36 @@ fn tally_counts_only_what_has_occurred() {
         "sync 0 1 0",
         "kill-agent 1 0 0",
         "edit 0 0 0",
-        "m pause 1 0 1 0 0 0 0 0 0 0 0 0 1",
-        "n outage 0 0 0 0 0 0 0 0 0 0 0 0 0 0",
+        "p pause 1 0 0 1 0 0 0 0 0 0 0 0 0 0 0 1",
+        "q outage 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0",
         "passed-pause 1",
     ] {
         assert!(lines.iter().any(|line| line == expected), "{expected}\n{text}");
     }
+}
+
+#[test]
+fn shown_result_never_goes_back() {
+    let case = Case {
+        promise: Promise::Truth,
+        features: "",
+        common: "5 edge-1/web shows 10:01; 9 edge-1/web shows 10:02",
+    };
+    case.keeps("40 edge-1/web shows 10:03");
+    case.breaks("40 edge-1/web shows 10:01", ResultWentBack);
+}
+
+#[test]
+fn hanging_hook_and_refusal_must_be_named() {
+    let case = Case {
+        promise: Promise::Reasons,
+        features: "automated hooks names-taken",
+        common: "5 hang-hook edge-1/web; 6 commit good by webhook; 7 edge-1/web hangs; 8 add-cluster edge-3",
+    };
+    case.keeps("40 edge-1/web listed OutOfSync 2 waiting for hook Job");
+    case.breaks("40 edge-1/web listed OutOfSync 2 Deployment is Missing", NoReason);
+    case.keeps("40 edge-3/web listed Unknown 0 its adoption policy is never");
+    case.breaks("40 edge-3/web listed Synced 0 its adoption policy is never", NoReason);
+    case.breaks("40 edge-3/web listed Unknown 0", NoReason);
+    case.keeps("30 free-names; 40 edge-3/web listed Unknown 0");
 }

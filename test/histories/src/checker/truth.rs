@@ -6,7 +6,7 @@ use super::availability::{REACTION, WATCH_LAG};
 use super::holds::missing_for_acceptance;
 use super::timeline::Timeline;
 use super::{Breach, Exception, Verdict};
-use crate::history::{Action, Outcome, Row, Version, Workload, or_nothing};
+use crate::history::{Action, Fact, Outcome, Row, SyncResult, Version, Workload, or_nothing};
 use crate::script::Feature;
 use crate::step::{App, Cluster, Operation, RolloutCommand, Step, Target};
 
@@ -34,7 +34,9 @@ pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
             | Step::UnpinDb
             | Step::AddCluster(_)
             | Step::Delete(_)
+            | Step::FreeNames
             | Step::On(Operation::RestoreImage | Operation::Crash | Operation::Recover, _)
+            | Step::On(Operation::HangHook | Operation::FailHook | Operation::MendHook, _)
             | Step::Rollout(RolloutCommand::Create | RolloutCommand::Delete | RolloutCommand::Approve)
             | Step::Fleet(_) => {}
         }
@@ -42,6 +44,25 @@ pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
     for target in timeline.targets() {
         for (at, row) in timeline.rows(target) {
             check_row(timeline, target, at, row, verdict);
+        }
+        check_results(timeline, target, verdict);
+    }
+}
+
+/// The result of a sync stays until there is a newer one.
+fn check_results(timeline: &Timeline<'_>, target: Target, verdict: &mut Verdict) {
+    let mut newest: Option<&SyncResult> = None;
+    for (at, fact) in timeline.facts(target) {
+        let Fact::ResultShown(shown) = fact else { continue };
+        match newest {
+            Some(newer) if shown.finished_at < newer.finished_at => {
+                let detail = format!(
+                    "showed the result {} of {} again, after {} of {}",
+                    shown.phase, shown.finished_at, newer.phase, newer.finished_at
+                );
+                verdict.report(Breach::ResultWentBack, target, at, detail);
+            }
+            Some(_) | None => newest = Some(shown),
         }
     }
 }

@@ -87,12 +87,12 @@ impl Team<'_> {
 
     /// A rollout has to get past broken commits by itself. It needs a person after a rollback, and if a good change has failed.
     fn may_need_proposal(&self) -> bool {
-        use Operation::{Crash, RestoreImage, Rollback, Terminate};
+        use Operation::{Crash, FailHook, RestoreImage, Rollback, Terminate};
         let is_cause = |step| {
             matches!(
                 step,
                 Step::Rollout(RolloutCommand::Rollback)
-                    | Step::On(Crash | RestoreImage | Rollback | Terminate, _)
+                    | Step::On(Crash | FailHook | RestoreImage | Rollback | Terminate, _)
             )
         };
         self.recorder.history().actions.iter().any(|action| action.may_have_effect() && is_cause(action.step))

@@ -44,7 +44,20 @@ impl Team<'_> {
             Operation::RestoreImage => self.restore_image(target).await?,
             Operation::Crash => self.patch_deployment(target, crashed(json!("true"))).await?.into(),
             Operation::Recover => self.patch_deployment(target, crashed(Value::Null)).await?.into(),
+            Operation::HangHook | Operation::FailHook | Operation::MendHook => {
+                self.change_hook(target).await?.into()
+            }
         })
+    }
+
+    /// Tells the observer how hooks end from now on, and makes it look at the present one again.
+    async fn change_hook(&self, target: Target) -> anyhow::Result<Outcome> {
+        self.recorder.broken_hooks.lock().clone_from(&self.intent.broken_hooks);
+        let jobs = workloads(self.fleet.client(target.cluster), "Job", &self.recorder.team);
+        let changed =
+            json!({"metadata": {"annotations": {"changed": format!("{:?}", self.recorder.clock.now())}}});
+        merge_if_present(&jobs, &target.app.to_string(), changed).await?;
+        Ok(Outcome::Done)
     }
 
     async fn roll_back(&self, target: Target, name: &str) -> anyhow::Result<Taken> {

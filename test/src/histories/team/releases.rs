@@ -16,7 +16,7 @@ impl Team<'_> {
         // A renamed directory must not stay.
         self.git.run(&["rm", "-r", "--quiet", "--ignore-unmatch", "."]).await?;
         for app in self.intent.apps() {
-            let text = json!(manifests::jsonnet(app, self.intent.head));
+            let text = json!(manifests::jsonnet(app, self.intent.head, &self.intent.features));
             self.git.write_files(&app.to_string(), [("main.jsonnet", &text)])?;
         }
         self.recorder.add_revision(self.git.commit_all().await?);
@@ -46,6 +46,20 @@ impl Team<'_> {
             }
         }
         self.applied = wanted;
+        Ok(())
+    }
+
+    /// Creates and deletes the clusters' own Applications, so that they refuse exactly those which the intent says.
+    pub(super) async fn apply_namesakes(&mut self) -> anyhow::Result<()> {
+        for &target in self.intent.refused.difference(&self.namesakes) {
+            create(self.fleet.client(target.cluster), manifests::namesake(&self.recorder.team, target))
+                .await?;
+        }
+        for &target in self.namesakes.difference(&self.intent.refused) {
+            let on_cluster = workloads(self.fleet.client(target.cluster), "Application", ARGOCD);
+            on_cluster.delete(&self.application_name(target), &DeleteParams::default()).await?;
+        }
+        self.namesakes.clone_from(&self.intent.refused);
         Ok(())
     }
 
