@@ -106,6 +106,8 @@ run_node() { # NUMBER GATEWAY
   ip address add "$address/24" dev eth0
   ip route add default via "$2"
   echo 1 >/proc/sys/net/ipv4/ip_forward
+  # Git's daemon has a backlog of five. Beyond it, SYN cookies get clients reset, who would otherwise try again.
+  echo 0 >/proc/sys/net/ipv4/tcp_syncookies
   mount -t sysfs sysfs /sys
   mount -t tmpfs tmpfs /sys/fs/cgroup
   while read -r _ options; do
