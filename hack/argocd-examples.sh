@@ -41,10 +41,14 @@ for trigger in on-cluster-offline on-approval-required on-deployed on-deleted; d
 done
 fires true on-cluster-offline '{conditions: [{type: ClusterUnreachableError}]}'
 fires true on-cluster-offline '{conditions: [{type: ControllerStalledError}]}'
-fires true on-approval-required '{conditions: [{type: PinnedByRollout}, {type: ApprovalRequiredWarning}]}'
 fires true on-deployed '{operationState: {phase: Succeeded}, health: {status: Healthy}}'
 fires false on-deployed '{operationState: {phase: Error}, health: {status: Healthy}}'
+fires false on-deployed '{operationState: {phase: Succeeded, operation: {sync: {dryRun: true}}}, health: {status: Healthy}}'
 fires true on-deleted '{conditions: [{type: DeletionInProgress}]}'
+
+fires true on-approval-required '{conditions: [{type: ChangeHeld, message: paused}, {type: ApprovalRequiredWarning, message: ask qa}]}'
+expect 'shop: ask qa' "the message for approvers" argocd admin notifications template notify approval-required "$scratch/shop.yaml" \
+  --config-map docs/examples/argocd/triggers.yaml --secret :empty
 
 has_health Progressing 2 True True False
 has_health Healthy 1 True True False

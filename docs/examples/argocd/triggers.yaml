@@ -6,14 +6,18 @@ metadata:
 data:
   trigger.on-cluster-offline: |
     - when: any(app.status?.conditions ?? [], .type in ['ClusterUnreachableError', 'ControllerStalledError'])
-      send: [app-waits]
+      send: [cluster-offline]
+  template.cluster-offline: |
+    message: "{{.app.metadata.name}}: {{.app.status.health.message}}"
   trigger.on-approval-required: |
     - when: any(app.status?.conditions ?? [], .type == 'ApprovalRequiredWarning')
-      send: [app-waits]
-  template.app-waits: |
-    message: "{{.app.metadata.name}}: {{.app.status.health.message}}"
+      send: [approval-required]
+  template.approval-required: |
+    message: '{{.app.metadata.name}}: {{range .app.status.conditions}}{{if eq .type "ApprovalRequiredWarning"}}{{.message}}{{end}}{{end}}'
   trigger.on-deployed: |
-    - when: app.status?.operationState?.phase == 'Succeeded' and app.status?.health?.status == 'Healthy'
+    - when: >-
+        app.status?.operationState?.phase == 'Succeeded' and app.status?.health?.status == 'Healthy'
+        and app.status?.operationState?.operation?.sync?.dryRun != true
       oncePer: "[app.status?.operationState?.syncResult?.revision, app.status?.operationState?.syncResult?.revisions]"
       send: [app-deployed]
   trigger.on-deleted: |
