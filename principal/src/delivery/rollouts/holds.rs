@@ -15,7 +15,7 @@ use tiphys_rules::rollouts::plan::{Records, key_of};
 use tiphys_rules::rollouts::record::{At, Entry};
 use tiphys_rules::rollouts::report::Report;
 use tiphys_rules::rollouts::user_syncs;
-use tiphys_rules::rollouts::waits::{self, RolloutWait, Situation};
+use tiphys_rules::rollouts::waits::{self, RolloutWait};
 use tiphys_rules::sync::rollout_mark::RolloutMark;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -160,10 +160,7 @@ impl Holds for HoldState {
         let records = &self.stored.read().records;
         let entry = records.entry(agent, original)?;
         let state = records.states.get(&entry.rollout).cloned().unwrap_or_default();
-        let reports = Arc::clone(&self.reports.borrow());
-        let report = reports.iter().find(|report| report.name == entry.rollout);
-        let waves = report.map_or(&[][..], |report| &report.waves);
-        waits::of(original, entry, Situation { agent, state: &state, waves })
+        waits::of(original, entry, &state)
     }
 
     fn wait_of_next_commit(&self, agent: &AgentName, original: &Object) -> Option<RolloutWait> {

@@ -66,6 +66,7 @@ pub struct Overlay {
     pub sync: Option<LocalSync>,
     pub notices: BTreeMap<Notice, NoticeText>,
     /// Says in the message of the health what keeps changes from the cluster. Argo CD's UI shows conditions only after a click.
+    /// Argo CD 3.4 calls that field deprecated, but its UI shows it, up to 3.6.
     pub summary: Option<String>,
 }
 
@@ -257,7 +258,7 @@ pub enum Notice {
     /// A rollout will give the cluster a change by itself.
     AwaitsWave,
     AwaitsApproval,
-    /// A rollout has rejected a change that the cluster lacks, or gives it to no further cluster.
+    /// A rollout has rejected a change that the cluster lacks, or cannot go on with it.
     RolloutStopped,
     /// The Application deploys an object that its agent also copies from the control plane.
     TwoOwners,

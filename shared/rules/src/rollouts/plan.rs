@@ -275,8 +275,6 @@ struct Planner<'a> {
 struct Notes {
     /// Why the change does not go on, or the next one has not begun.
     waiting_for: Option<String>,
-    /// True if the open wave waits only for its approvers.
-    is_approval_due: bool,
     /// The commit or edit that is newer than the change, and why it waits.
     newer: Option<String>,
     /// The revisions of that commit or edit, if a user's no blocks it.
@@ -332,6 +330,9 @@ impl<'a> Planner<'a> {
                 self.settle_entries();
                 self.answer_followers(&memory.changes);
                 self.hold_new();
+                if self.snapshot.doubt.is_none() {
+                    self.next.fault = ready.as_ref().err().map(|problem| problem.message.clone());
+                }
                 match ready {
                     Ok(policy) => self.step(policy, memory),
                     Err(_) => self.recall_scouts(),

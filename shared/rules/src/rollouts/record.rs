@@ -7,7 +7,9 @@ mod entry;
 mod state;
 
 pub use self::entry::{At, Entries, Entry, Former, Newcomer, Next};
-pub use self::state::{Baseline, Change, Decision, Hotfix, Mode, Phase, Proposal, State, Subject, Unchanged};
+pub use self::state::{
+    Baseline, Blocker, Change, Decision, Hotfix, Mode, Phase, Proposal, State, Subject, Unchanged,
+};
 
 /// The number of accepted changes that can be undone. Each costs room in every entry.
 pub const MAX_UNDONE: usize = 5;

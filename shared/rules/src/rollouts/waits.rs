@@ -1,13 +1,13 @@
 //! Says whether a rollout keeps a commit or an edit from one Application, and why. Pure.
 
 use jiff::Timestamp;
+use tiphys_model::Object;
 use tiphys_model::argocd::overlay::Notice;
 use tiphys_model::text::joined;
-use tiphys_model::{AgentName, Object};
 
 use crate::pinning::{Spec, short};
-use crate::rollouts::record::{At, Change, Entry, Phase, State};
-use crate::rollouts::report::{Report, Stage, Wave};
+use crate::rollouts::record::{At, Blocker, Change, Entry, Phase, State};
+use crate::rollouts::report::{Report, Stage};
 
 /// A rollout's part of the answer to why a change has not arrived.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub enum WaitKind {
     /// The rollout goes on by itself.
     Turn,
     Approval,
-    /// The rollout needs a fix, or a user's command.
+    /// The rollout needs a fix, a user's command, or a cluster that is paused or offline.
     Stopped,
 }
 
@@ -43,40 +43,37 @@ impl WaitKind {
     }
 }
 
-/// The rollout of an Application, as far as it explains a wait.
-#[derive(Clone, Copy, Debug)]
-pub struct Situation<'a> {
-    pub agent: &'a AgentName,
-    pub state: &'a State,
-    /// The waves of its last report. Only their names, members and approvers count, which all replicas agree on.
-    pub waves: &'a [Wave],
-}
-
 /// Returns `None` if the cluster has been given everything that the rollout knows of.
-pub fn of(original: &Object, entry: &Entry, situation: Situation<'_>) -> Option<RolloutWait> {
+pub fn of(original: &Object, entry: &Entry, state: &State) -> Option<RolloutWait> {
     if matches!(entry.at, At::Scout | At::Released) {
         return None;
     }
-    let state = situation.state;
     let own = Spec::of_application(original);
-    if let Some(change) = &state.change
-        && let Some((kind, cause)) = lacking_change(&own, entry, change, situation)
-    {
-        let has_new_branch = !state.revisions.is_empty() && own.pinned(&state.revisions).is_none();
-        return Some(RolloutWait {
-            kind,
-            reason: reason(entry, &cause),
-            since: change.began,
-            has_new_branch,
-        });
-    }
-
     let open = state.change.as_ref().filter(|change| change.phase == Phase::Open);
     let seen = open.and_then(|change| own.branches().flatten().find_map(|branch| change.seen.get(&branch)));
+    let lacking = state.change.as_ref().and_then(|change| lacking_change(&own, entry, change));
+    let has_new_branch =
+        lacking.is_some() && !state.revisions.is_empty() && own.pinned(&state.revisions).is_none();
+    if let Some(fault) = &state.fault {
+        let reason = reason(entry, &format!("keeps all changes back, because it is not ready: {fault}"));
+        return Some(RolloutWait { kind: WaitKind::Stopped, reason, since: None, has_new_branch });
+    }
+    if let Some((kind, mut cause)) = lacking {
+        if let Some(seen) = seen {
+            cause = format!("{cause}, and keeps the newer commit {} for its next change", short(seen));
+        }
+        let since = state.change.as_ref().and_then(|change| change.began);
+        return Some(RolloutWait { kind, reason: reason(entry, &cause), since, has_new_branch });
+    }
+
     let (kind, cause) = if entry.late.is_some() && !entry.is_catching_up() {
         let revisions = entry.newest_accepted().short_revisions();
-        let kind = if state.halt.is_some() { WaitKind::Stopped } else { WaitKind::Turn };
-        (kind, format!("has yet to give this latecomer the accepted change, at revision {revisions}"))
+        let cause = format!("has yet to give this latecomer the accepted change, at revision {revisions}");
+        if state.halt.is_some() {
+            (WaitKind::Stopped, format!("{cause}, which has failed on another one"))
+        } else {
+            (WaitKind::Turn, cause)
+        }
     } else {
         let kept = if entry.awaits_first_change() {
             "this new Application".to_owned()
@@ -86,8 +83,8 @@ pub fn of(original: &Object, entry: &Entry, situation: Situation<'_>) -> Option<
             "the last edit".to_owned()
         };
         let cause = format!("keeps {kept} for its next change");
-        match open.and_then(|change| missing_approval(change, situation)) {
-            Some(approval) => (WaitKind::Approval, format!("{cause}, and the present one needs {approval}")),
+        match open.and_then(blocked_by) {
+            Some((kind, what)) => (kind, format!("{cause}, and the present one waits for {what}")),
             None => (WaitKind::Turn, cause),
         }
     };
@@ -125,12 +122,7 @@ fn reason(entry: &Entry, cause: &str) -> String {
 }
 
 /// Says why the cluster lacks a change that is not accepted, or returns `None` if it does not.
-fn lacking_change(
-    own: &Spec,
-    entry: &Entry,
-    change: &Change,
-    situation: Situation<'_>,
-) -> Option<(WaitKind, String)> {
+fn lacking_change(own: &Spec, entry: &Entry, change: &Change) -> Option<(WaitKind, String)> {
     let changed = match entry.next_of(change) {
         Some(next) => next.spec.clone(),
         // An accepted change that has been undone has left nothing in the entry.
@@ -146,7 +138,12 @@ fn lacking_change(
         format!("revision {} (change {})", changed.short_revisions(), change.number)
     };
     let verb = match change.phase {
-        Phase::Capturing | Phase::Open => return Some(wait_in_open_change(&subject, change, situation)),
+        Phase::Capturing | Phase::Open => {
+            return Some(match blocked_by(change) {
+                Some((kind, what)) => (kind, format!("holds {subject} for {what}")),
+                None => (WaitKind::Turn, format!("holds {subject} until this cluster's wave has its turn")),
+            });
+        }
         Phase::Rejected if change.is_superseded => {
             return Some((WaitKind::Turn, format!("replaces {subject} with a newer change")));
         }
@@ -154,29 +151,18 @@ fn lacking_change(
         Phase::RolledBack => "rolled back",
         Phase::Accepted => return None,
     };
-    Some((WaitKind::Stopped, format!("has {verb} {subject}, and waits for a fix")))
+    let proposal = if change.veto.is_some() { ", which an operator may have to propose" } else { "" };
+    Some((WaitKind::Stopped, format!("has {verb} {subject}, and waits for a commit with a fix{proposal}")))
 }
 
-fn wait_in_open_change(subject: &str, change: &Change, situation: Situation<'_>) -> (WaitKind, String) {
-    let is_own = |wave: &&Wave| wave.clusters.iter().any(|cluster| cluster.agent == *situation.agent);
-    let own_wave = situation.waves.iter().find(is_own).map(|wave| wave.name.as_str());
-    // A wave is approved after its clusters have got the change.
-    let is_opened = own_wave.is_some_and(|wave| change.proposal_of(wave).is_some());
-    if !is_opened && let Some(approval) = missing_approval(change, situation) {
-        return (WaitKind::Approval, format!("holds {subject} for {approval}"));
-    }
-    let cause = match own_wave {
-        Some("") | None => format!("gives this cluster {subject} after all waves"),
-        Some(wave) => format!("gives this cluster {subject} with wave {wave}"),
-    };
-    (WaitKind::Turn, cause)
-}
-
-/// Names the approvers without whom the open wave cannot pass, or returns `None` if it needs none.
-fn missing_approval(change: &Change, situation: Situation<'_>) -> Option<String> {
-    let proposal = change.proposal()?;
-    let wave = situation.waves.iter().find(|wave| wave.name == proposal.wave)?;
-    let names = wave.approvers.iter().map(|approver| &approver.name);
-    let missing = joined(names.filter(|name| !proposal.approvals.contains_key(*name)), "");
-    (!missing.is_empty()).then(|| format!("the approval of {missing} in wave {}", wave.name))
+/// Says what keeps the open wave from going on by itself, in words that can follow "waits for".
+fn blocked_by(change: &Change) -> Option<(WaitKind, String)> {
+    let (wave, blocker) = change.blocker()?;
+    Some(match blocker {
+        Blocker::Approval(approvers) => {
+            (WaitKind::Approval, format!("the approval of {} in wave {wave}", joined(approvers, "")))
+        }
+        Blocker::Paused => (WaitKind::Stopped, format!("the end of a pause in wave {wave}")),
+        Blocker::Offline(wave) => (WaitKind::Stopped, format!("the disconnected clusters of wave {wave}")),
+    })
 }

@@ -40,9 +40,16 @@ impl Cause {
         let phrases: &[&str] = match self {
             Self::Outage => &["disconnected", "stalled", "stopped answering", "about to", "stored manifests"],
             Self::Pause => &["pause", "resuming"],
-            Self::Rollout => {
-                &["gives this cluster", "next change", "latecomer", "newer c", "sees no new", "is not ready"]
-            }
+            Self::Rollout => &[
+                "has its turn",
+                "next change",
+                "latecomer",
+                "newer c",
+                "sees no new",
+                "is not ready",
+                "a pause in wave",
+                "clusters of wave",
+            ],
             Self::Approval => &["approval"],
             Self::Rejection => &["has rejected", "has rolled back", "rejection"],
             Self::Dependency => &["-db-"],

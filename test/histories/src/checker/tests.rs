@@ -635,7 +635,7 @@ fn cluster_that_is_behind_must_have_reason() {
     };
     case.breaks("50 edge-2/web listed Synced 1", NoReason);
     case.breaks("50 edge-2/web listed Synced 1 pinned", NoReason);
-    case.keeps("50 edge-2/web listed Synced 1 rollout gives this cluster v2 with wave production");
+    case.keeps("50 edge-2/web listed Synced 1 rollout holds v2 until its wave has its turn");
     for untrue in
         ["holds v2 for the approval of qa", "has rejected v2", "cluster is disconnected", "is paused"]
     {

@@ -148,8 +148,10 @@ pub(super) fn show_rollout(plan: &mut StatusPlan, facts: &Facts, now: Timestamp)
         plan.overlay.notices.remove(&kind.notice());
     }
     let Some(wait) = &facts.holds.rollout else { return };
+    // The hold of an edit is written at once anyway.
+    let is_of_edit = matches!(plan.overlay.hold, Some(Hold::Edit(_)));
     let is_young = |since| plan.wait_until(after(since, ROLLOUT_SHOWN_AFTER), now);
-    if was_shown || !wait.since.is_some_and(is_young) {
+    if was_shown || is_of_edit || !wait.since.is_some_and(is_young) {
         plan.overlay.notices.insert(wait.kind.notice(), wait.reason.clone().into());
     }
 }

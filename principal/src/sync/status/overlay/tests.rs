@@ -565,7 +565,7 @@ fn commit_that_waits_for_a_rollout_is_named_in_the_health() {
     for (kind, words) in [
         (WaitKind::Turn, "Tiphys: A change waits for its turn: rollout shop"),
         (WaitKind::Approval, "Tiphys: A change needs an approval: rollout shop"),
-        (WaitKind::Stopped, "Tiphys: A change will not be deployed: rollout shop"),
+        (WaitKind::Stopped, "Tiphys: A change does not go on by itself: rollout shop"),
     ] {
         facts.holds.rollout = Some(wait(kind));
         stored.visit(&facts, 2003);

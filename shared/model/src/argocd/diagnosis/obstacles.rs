@@ -50,17 +50,18 @@ pub fn summary(reported: &Reported, overlay: &Overlay) -> Option<String> {
     let (headline, advice) = match cause {
         Cause::Offline => ("The cluster is offline, and changes wait for its return", OF_CLUSTER),
         Cause::Stalled => ("Argo CD on the cluster has stalled, and deploys nothing", OF_CLUSTER),
-        Cause::Refused => {
-            ("The cluster refuses this Application", "Correct it, or ask the operators of the cluster")
-        }
+        Cause::Refused => (
+            "The cluster refuses this Application",
+            "Edit the Application, or ask the operators of the cluster",
+        ),
         Cause::DeletionHeld => ("The deletion is held", OF_ARGO_CD),
         Cause::Held => ("A change is not deployed yet", OF_ARGO_CD),
         Cause::AwaitsApproval => ("A change needs an approval", "Ask those approvers"),
-        Cause::RolloutStopped => {
-            ("A change will not be deployed", "Commit a fix, or ask the operators of Argo CD")
-        }
+        Cause::RolloutStopped => ("A change does not go on by itself", OF_ARGO_CD),
         Cause::AwaitsWave => ("A change waits for its turn", BY_ITSELF),
-        Cause::AwaitsDependency => ("This Application waits for another one", "It goes on when that is done"),
+        Cause::AwaitsDependency => {
+            ("A change needs another Application", "It goes on when that one is ready, so ask its owners")
+        }
         Cause::DependencyError => ("Changes wait for a correction", "Edit the Application"),
         Cause::TwoOwners => ("This Application cannot become Synced", "Change its manifests"),
         Cause::SyncQueued => ("The sync has not started", "Terminate cancels it"),

@@ -13,7 +13,7 @@ use crate::readiness::Readiness;
 use crate::readiness::deployments::last_synced;
 use crate::readiness::evidence::Standing;
 use crate::rollouts::policy::Wave;
-use crate::rollouts::record::{At, Change, Mode, Phase, Subject};
+use crate::rollouts::record::{At, Blocker, Change, Mode, Phase, Subject};
 use crate::rollouts::report::{
     self, Accepted, Approval, Approver, Broken, PastChange, Problem, Remedy, Report, Stage, Vote, WaveState,
 };
@@ -60,6 +60,8 @@ impl<'a> Planner<'a> {
         waves.extend(Some(self.show_wave(None, &polls)).filter(|others| !others.clusters.is_empty()));
         let yes: usize = waves.iter().map(|wave| wave.count(Vote::Yes)).sum();
         let accepted = self.show_accepted(&polls.accepted);
+        let is_approval_due =
+            problem.is_none() && matches!(change.and_then(Change::blocker), Some((_, Blocker::Approval(_))));
         Report {
             name: self.name.to_owned(),
             state,
@@ -67,7 +69,7 @@ impl<'a> Planner<'a> {
             warnings: self.warnings(),
             change: change.map(|change| show_change(change, 100 * yes / self.clusters.len().max(1))),
             waiting_for: self.waiting_for(),
-            is_approval_due: self.notes.is_approval_due && state == Stage::Progressing,
+            is_approval_due,
             waves,
             applications: self.held().count() + self.unselected.len(),
             unselected: self.unselected.len(),

@@ -7,7 +7,7 @@ use super::members::{Cluster, Held};
 use super::poll::{Limit, Observations, Poll, Role};
 use super::{Planner, RolloutMemory};
 use crate::rollouts::policy::{Policy, Wave};
-use crate::rollouts::record::{At, Change, Phase, Proposal};
+use crate::rollouts::record::{At, Blocker, Change, Phase, Proposal};
 
 /// A wave is passed over if all its clusters are offline after it has been open for this long. Agents reconnect within this time.
 const PASS_OVER_AFTER: SignedDuration = SignedDuration::from_secs(15);
@@ -149,6 +149,7 @@ impl<'a> Planner<'a> {
         let wave = &policy.waves[open];
         let name = &wave.name;
         let Some(proposal) = change.proposal_mut() else { return };
+        proposal.blocker = self.blocker(policy, open, &outlook);
         let waiting_for = match outlook {
             Outlook::Rejected(reason) => return change.reject(reason, policy.rolls_back, self.now),
             Outlook::Passed => return proposal.pass(self.now),
@@ -171,10 +172,7 @@ impl<'a> Planner<'a> {
             Outlook::Soaking => {
                 format!("wave {name} is healthy, and waits for its soak time of {:#}", wave.soak)
             }
-            Outlook::Unapproved(missing) => {
-                self.notes.is_approval_due = true;
-                format!("wave {name} waits for the approval of {missing}")
-            }
+            Outlook::Unapproved(missing) => format!("wave {name} waits for the approval of {missing}"),
         };
 
         if let Some(deadline) = policy.deadline {
@@ -206,6 +204,27 @@ impl<'a> Planner<'a> {
             }
         }
         self.notes.waiting_for = Some(waiting_for);
+    }
+
+    fn blocker(&self, policy: &Policy, open: usize, outlook: &Outlook) -> Option<Blocker> {
+        let if_offline = |wave: usize| {
+            let is_offline = self.in_wave(wave).all(|cluster| cluster.outage.is_some());
+            is_offline.then(|| Blocker::Offline(policy.waves[wave].name.clone()))
+        };
+        match outlook {
+            Outlook::Unapproved(_) => {
+                Some(Blocker::Approval(policy.waves[open].approvers.iter().cloned().collect()))
+            }
+            Outlook::Paused => Some(Blocker::Paused),
+            Outlook::Offline if open == 0 => if_offline(open),
+            Outlook::Limited(Limit::Quorum(lacking)) => if_offline(*lacking),
+            Outlook::Rejected(_)
+            | Outlook::Limited(Limit::MaxParallel)
+            | Outlook::Offline
+            | Outlook::Soaking
+            | Outlook::Passed
+            | Outlook::PassedOver => None,
+        }
     }
 
     fn stuck(

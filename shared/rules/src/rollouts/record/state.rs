@@ -35,6 +35,9 @@ pub struct State {
     /// Why no further latecomer gets the accepted change. The next accepted change or `tiphys rollout propose` ends that.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub halt: Option<String>,
+    /// Why a rollout that pins Applications can begin and go on with no change. All replicas tell those Applications so.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fault: Option<String>,
     /// The last revisions that have not become changes, because their manifests were the same. The oldest is first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unchanged: Vec<Unchanged>,
@@ -259,6 +262,20 @@ pub struct Proposal {
     /// The time that had counted towards the deadline before `asked_since`.
     #[serde(default)]
     pub asked_for: SignedDuration,
+    /// What only a person can end. It is stored, so that all replicas tell the waiting Applications the same.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blocker: Option<Blocker>,
+}
+
+/// Why an open wave does not go on by itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Blocker {
+    /// The clusters agree, and not all of these approvers of the wave have voted.
+    Approval(Vec<String>),
+    Paused,
+    /// The change needs the votes of the wave with this name, and none of its clusters is connected.
+    Offline(String),
 }
 
 impl Proposal {
@@ -275,11 +292,13 @@ impl Proposal {
             overridden_by: None,
             asked_since: None,
             asked_for: SignedDuration::ZERO,
+            blocker: None,
         }
     }
 
     pub(crate) fn pass(&mut self, now: Timestamp) {
         self.is_passed = true;
+        self.blocker = None;
         self.passed_at = Some(now);
     }
 
@@ -333,6 +352,15 @@ impl Change {
     /// `None` if no wave was opened yet, or the last opened one has passed.
     pub fn proposal(&self) -> Option<&Proposal> {
         self.proposals.last().filter(|proposal| !proposal.is_passed)
+    }
+
+    /// Returns the name of the open wave and its blocker, if this change is open and does not go on by itself.
+    pub(crate) fn blocker(&self) -> Option<(&str, &Blocker)> {
+        if self.phase != Phase::Open {
+            return None;
+        }
+        let proposal = self.proposal()?;
+        Some((&proposal.wave, proposal.blocker.as_ref()?))
     }
 
     pub(crate) fn proposal_mut(&mut self) -> Option<&mut Proposal> {

@@ -2,9 +2,10 @@
 
 use super::agent::Database;
 use super::*;
+use crate::rollouts::command;
 use crate::rollouts::record::{At, Phase, Subject};
 use crate::rollouts::user_syncs::is_futile;
-use crate::rollouts::waits;
+use crate::rollouts::waits::{self, WaitKind};
 
 const DATABASES: [Database; 2] = [Database::SameBranch, Database::Fixed];
 
@@ -468,4 +469,39 @@ fn projects_keep_a_rollout_from_another_team() {
         let report = fleet.status();
         assert_eq!((report.applications, report.warnings.len()), (pinned, warnings), "{fields}");
     }
+}
+
+#[test]
+fn waiting_application_names_who_ends_its_wait() {
+    let mut fleet = Fleet::new(&[1, 1, 1], &json!({}));
+    fleet.spec["waves"][0]["approvers"] = json!(["qa"]);
+    fleet.apply();
+    let wait = |fleet: &mut Fleet| {
+        fleet.run(ENOUGH);
+        let state = &fleet.stored.records.states[NAME];
+        let wait = waits::of(&fleet.original(2).unwrap(), fleet.entry(2).unwrap(), state).unwrap();
+        assert_eq!(fleet.status().is_approval_due, wait.kind == WaitKind::Approval);
+        wait
+    };
+    fleet.sites[0].health = Some("Progressing");
+    fleet.sites[1].agent.is_paused = true;
+    fleet.push(None);
+    assert_eq!(wait(&mut fleet).kind, WaitKind::Turn);
+
+    fleet.sites[0].agent.is_connected = false;
+    assert!(wait(&mut fleet).reason.contains("disconnected clusters of wave w0"));
+
+    fleet.sites[0].agent.is_connected = true;
+    fleet.sites[0].health = None;
+    assert!(wait(&mut fleet).reason.contains("for the approval of qa in wave w0"));
+
+    let vote = command::Vote { is_yes: true, approver: Some("qa".to_owned()), ..Default::default() };
+    fleet.command(&Command::Vote(vote)).unwrap();
+    let paused = wait(&mut fleet);
+    assert_eq!(paused.kind, WaitKind::Stopped);
+    assert!(paused.reason.contains("a pause in wave w1"));
+
+    fleet.spec["waves"] = json!("mistyped");
+    fleet.apply();
+    assert!(wait(&mut fleet).reason.contains("is not ready"));
 }
