@@ -42,7 +42,7 @@ fn fleet_rows() -> Vec<Row> {
                 TEXT,
                 "Words that must all match: AGENT/NAME, a status, the start of a commit or chart version, or a part of a name, namespace, project, agent, ApplicationSet, chart or image",
             ),
-            ("problems", FLAG, "Only those that are Degraded, Missing, OutOfSync or Progressing for ten minutes, or have an error, stale manifests or a broken child"),
+            ("problems", FLAG, "Only those that are broken, or will not deploy by themselves"),
             SELECTOR,
             ("group", TEXT, "Only those of the ApplicationSet with this name; without one, of this name"),
             ("sync", TEXT, "Only those with this sync status, such as OutOfSync"),

@@ -85,6 +85,11 @@ impl AgentApplications {
         let mapping = &self.mapping;
         let is_mirror = (self.is_mirror)(application);
         if let Some(agent) = mapping.agent_running(application, is_mirror) {
+            // With namespace-based mapping, the control plane's own Applications lead to an agent that does not exist.
+            let has_no_agent = agent.as_str() == mapping.namespace && !mapping.clusters.has(&agent);
+            if has_no_agent && !is_mirror && mapping.is_for_direct_cluster(application) {
+                return None;
+            }
             let is_misplaced = !is_mirror && (self.is_autonomous)(&agent);
             let why = is_misplaced
                 .then(|| format!("agent {agent} is autonomous: create the Application on its cluster"));

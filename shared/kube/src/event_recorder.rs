@@ -121,8 +121,8 @@ impl Event {
         Self { importance: Importance::Warning, ..Self::normal(reason, action, note) }
     }
 
-    /// Makes a [step](Self::into_step) of type `Normal` that one commit can cause on every Application of a fleet. It is dropped
-    /// before it would delay the others.
+    /// Makes a [step](Self::into_step) of type `Normal` that one commit can cause on every Application of a fleet. Few of these
+    /// may wait, so that they hardly delay the others.
     pub fn routine(reason: &'static str, action: &'static str, note: &str) -> Self {
         Self { importance: Importance::Routine, ..Self::normal(reason, action, note).into_step() }
     }

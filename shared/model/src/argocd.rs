@@ -23,7 +23,7 @@ mod view;
 
 use serde_json::Value;
 
-pub use self::application::{Application, project_of};
+pub use self::application::{Application, is_generated, project_of};
 pub use self::deployed::{Deployed, FailedSync, OperationTimes, PastSync};
 pub use self::operation::{
     Operation, OperationState, RetryBackoff, SyncOperation, SyncResult, unstarted_state,

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use tiphys_admin::applications::ApplicationRow;
 use tiphys_kube::informer::Change;
+use tiphys_model::argocd::diagnosis::Cause;
 use tiphys_model::argocd::overlay::{Notice, split};
 use tiphys_model::argocd::{
     Application, CHILD_WARNING, HELD_BY_ROLLOUT, HealthStatus, Overview, STALE_WARNING, SyncStatus,
@@ -27,7 +28,7 @@ pub(super) struct ApplicationCounts {
     out_of_sync: usize,
     degraded: usize,
     /// The number of Applications that are broken, or will not deploy by themselves.
-    problems: usize,
+    pub(super) problems: usize,
     /// The number of those problems that say that the state is unknown, because the cluster is offline or stalled.
     unknown: usize,
 }
@@ -176,6 +177,10 @@ pub(super) fn row(listed: &Listed, connected: bool) -> ApplicationRow {
 pub(super) fn add_hold_reasons(principal: &Principal, rows: &mut [ApplicationRow]) {
     let applications = &principal.applications;
     for row in rows {
+        // Pauses and outages do not concern an Application that never reaches the cluster.
+        if row.problem.as_deref() == Some(Cause::NotSent.into()) {
+            continue;
+        }
         let key = ResourceKey::new(Kind::Application, row.namespace.as_str(), row.name.as_str());
         let Some(application) = applications.store.get(&key) else { continue };
         let mut reasons = (applications.hold_reasons)(&row.agent, &application);

@@ -37,6 +37,8 @@ pub(in crate::api) struct Fleet {
     now: Timestamp,
     principal: PrincipalInfo,
     agents: Vec<Agent>,
+    /// The number of Applications that have a problem and belong to none of the `agents`, as with a mistyped destination.
+    strays: usize,
     /// The number of held deletions, by the name of each agent that has any. That can be an agent which is no longer listed.
     held_deletions: BTreeMap<String, u64>,
     certificates: Vec<Certificate>,
@@ -176,6 +178,7 @@ pub(super) fn snapshot(parts: &Parts, controller: &PauseController, page: &Page,
         now: clock::now(),
         principal: PrincipalInfo::new(principal, page),
         agents,
+        strays: applications.values().map(|counts| counts.problems).sum(),
         held_deletions: principal.metrics.held_deletions(),
         certificates: certificates.map(|(name, expiry, due)| Certificate { name, expiry, due }).collect(),
         pauses,

@@ -132,3 +132,8 @@ impl<'a> Application<'a> {
 pub fn project_of(application: &Object) -> &str {
     Application::of(application).spec().project()
 }
+
+/// Returns true if an ApplicationSet owns the Application. Its controller removes annotations that others add.
+pub fn is_generated(application: &Object) -> bool {
+    application.metadata.owner_references.iter().flatten().any(|owner| owner.kind == "ApplicationSet")
+}

@@ -1,7 +1,7 @@
 //! Says of any Application whether it is deployed, under way or a problem, and why.
 //!
 //! A problem is whatever will not deploy by itself. The commands, the web page, the metrics and the message in Argo CD's UI all ask
-//! here. Only the stored Application counts, so all replicas agree.
+//! here. It reads only the stored Application, and the caller says whether that is sent.
 
 mod obstacles;
 #[cfg(test)]
@@ -13,7 +13,7 @@ use strum::IntoStaticStr;
 pub(super) use self::obstacles::obstacles;
 pub use self::obstacles::summary;
 use super::overview::PROGRESS_DEADLINE;
-use super::{Application, HealthStatus, Overview, SyncStatus};
+use super::{Application, HealthStatus, Overview, SyncStatus, is_generated};
 use crate::Object;
 use crate::text::{abridged, joined};
 
@@ -98,10 +98,10 @@ pub fn diagnose(application: &Object, why_unsent: Option<&str>, now: Timestamp) 
         .find(|obstacle| obstacle.is_problem)
         .cloned()
         .or_else(|| open_sync(overview, now))
-        .or_else(|| failure(overview))
         .or_else(|| deletion(application, overview, now))
+        .or_else(|| failure(overview))
         .or_else(|| overview.obstacles.first().cloned())
-        .or_else(|| difference(view))
+        .or_else(|| difference(application))
         .or_else(|| unfinished(application, overview, now))?;
     // Whatever it waits for, an Application that looks broken in Argo CD is listed.
     let has_missed_deadline = overview.progress_deadline().is_some_and(|deadline| deadline <= now);
@@ -151,7 +151,8 @@ fn deletion(application: &Object, overview: &Overview, now: Timestamp) -> Option
     Some(found.with_deadline(Some(since), now))
 }
 
-fn difference(application: Application<'_>) -> Option<Diagnosis> {
+fn difference(object: &Object) -> Option<Diagnosis> {
+    let application = Application::of(object);
     let overview = application.overview();
     let found = match (&overview.health, &overview.sync) {
         (Some(HealthStatus::Missing), _) => Diagnosis::problem(Cause::Missing),
@@ -160,7 +161,15 @@ fn difference(application: Application<'_>) -> Option<Diagnosis> {
     };
     let is_manual = application.spec().sync_policy().automated().is_none();
     if is_manual && overview.sync == Some(SyncStatus::OutOfSync) && !application.has_operation() {
-        return Some(found.because("automated sync is off, so the change waits until somebody syncs it"));
+        // A progressive sync turns automated sync off, and a sync by hand would pass by its order.
+        let who = if is_generated(object) {
+            "somebody, or the RollingSync of its ApplicationSet,"
+        } else {
+            "somebody"
+        };
+        return Some(
+            found.because(&format!("automated sync is off, so the change waits until {who} syncs it")),
+        );
     }
     Some(found)
 }

@@ -4,11 +4,11 @@
 //! a status says of the cluster only what the stored one says already.
 
 use tiphys_model::Object;
-use tiphys_model::argocd::{Application, HealthStatus, Status, SyncStatus, annotation};
+use tiphys_model::argocd::{Application, HealthStatus, Status, SyncStatus, annotation, is_generated};
 use tiphys_model::object::ObjectExt as _;
 
 use super::ownership::Decision;
-use super::{operations, quiet};
+use super::quiet;
 
 /// Returns true if the decision changes only the revisions or the time of an Application's last comparison, and neither a user
 /// nor a controller of Argo CD waits for those.
@@ -39,7 +39,7 @@ fn is_awaited(application: &Object) -> bool {
         || application.is_deleting()
         // A new revision makes a progressive sync look at a finished step again. Only a step that is synced and healthy passes
         // either way; any other has to hold the later steps back (`UpdateApplicationSetApplicationStatus`, Argo CD 3.4 to 3.6).
-        || (operations::is_generated(application) && !is_synced_and_healthy(&status))
+        || (is_generated(application) && !is_synced_and_healthy(&status))
 }
 
 fn is_synced_and_healthy(status: &Status<'_>) -> bool {

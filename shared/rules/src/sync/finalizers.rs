@@ -7,9 +7,7 @@
 //! | all others | other operators | kept as set on the cluster | its operator | its operator |
 
 use tiphys_model::resource::Finalizer;
-use tiphys_model::{Kind, Object};
-
-use super::operations;
+use tiphys_model::{Kind, Object, argocd};
 
 const CASCADE: [&str; 3] = [
     "resources-finalizer.argocd.argoproj.io",
@@ -64,7 +62,7 @@ pub fn show_hooks(original: &mut Object, copy: &Object) {
         return;
     }
     // Up to Argo CD 3.2, the ApplicationSet controller keeps only the finalizers of post-delete hooks.
-    let is_generated = operations::is_generated(original);
+    let is_generated = argocd::is_generated(original);
     let is_shown = |name: &&String| is_hook(name) && (!is_generated || name.starts_with(POST_DELETE));
     let shown: Vec<String> = copy.metadata.finalizers.iter().flatten().filter(is_shown).cloned().collect();
     let present = original.metadata.finalizers.iter().flatten();

@@ -18,7 +18,9 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 use tiphys_model::argocd::field::{OPERATION, OPERATION_STATE};
 use tiphys_model::argocd::overlay::{NO_EARLIER_FAILURE, is_mere_refusal, shows_queued_sync};
-use tiphys_model::argocd::{Application, Operation, OperationPhase, annotation, time_text, unstarted_state};
+use tiphys_model::argocd::{
+    Application, Operation, OperationPhase, annotation, is_generated, time_text, unstarted_state,
+};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::packed_json::PackedJson;
 use tiphys_model::{Object, go_json};
@@ -421,6 +423,10 @@ pub fn withdraw_operation(existing: &Object, name: &str, state: WithdrawnState) 
             state["phase"] = json!(OperationPhase::Failed);
             state["message"] = json!("Operation removed at the control plane");
             state["finishedAt"] = json!(time_text(now));
+            // Without a result, Argo CD would start no automated sync for any later commit.
+            if state["syncResult"].is_null() {
+                state["syncResult"] = json!({"revision": ""});
+            }
         }),
     }
     Decision::Replace(Box::new(next))
@@ -544,11 +550,6 @@ fn without_empty(value: &Value) -> Option<Value> {
             if kept.is_empty() { None } else { Some(Value::Object(kept)) }
         }
     }
-}
-
-/// Returns true if an ApplicationSet owns the Application. Its controller removes annotations that others add.
-pub fn is_generated(application: &Object) -> bool {
-    application.metadata.owner_references.iter().flatten().any(|owner| owner.kind == "ApplicationSet")
 }
 
 fn is_id_entry(entry: &Value) -> bool {

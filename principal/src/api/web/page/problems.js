@@ -61,8 +61,10 @@ export function showProblems(data) {
   const more = lasting.splice(MAX_LISTED).length;
   const failed = fleet.rollouts.filter((it) => it.problem || it.state === "rejected").length;
   const broken = fleet.rollouts.filter((it) => it.accepted.broken.length > 0).length;
+  const applications = address({ view: "applications", show: "problems" });
   fillList("problems", [
-    ...ofApplications(sumApplications(clusters), address({ view: "applications", show: "problems" })),
+    ...ofApplications(sumApplications(clusters), applications),
+    fleet.strays > 0 && { title: counted(fleet.strays, "Application"), href: applications, text: "not for any known cluster", aside: "now", tone: "bad" },
     ...ofControlPlane(data),
     failed > 0 && { title: counted(failed, "rollout"), href: "#/rollouts", text: "rejected or not ready", aside: "now", tone: "bad" },
     broken > 0 && { title: counted(broken, "rollout"), href: "#/rollouts", text: "accepted, but broken on some clusters", aside: "now", tone: "bad" },

@@ -5,9 +5,9 @@
 //! apart, because it records only the deletions that begin while the cluster has its Secret.
 
 use jiff::{SignedDuration, Timestamp};
+use tiphys_model::argocd::is_generated;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Object};
-use tiphys_rules::sync::operations::is_generated;
 
 use super::Destinations;
 use crate::routing::clusters::Destination;

@@ -11,7 +11,9 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use tiphys_model::Object;
 use tiphys_model::argocd::overlay::{Outage, OwedRefresh, Refresh, Reported, Unknown, split};
-use tiphys_model::argocd::{Application, Comparison, HistoryEntry, Operation, annotation, field};
+use tiphys_model::argocd::{
+    Application, Comparison, HistoryEntry, Operation, annotation, field, is_generated,
+};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::packed_json::PackedJson;
 use tiphys_rules::sync::annotations::has_refresh;
@@ -28,8 +30,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Returns true if an Application may be a step of a progressive sync, which turns automated sync off
 /// (`SyncDesiredApplications`, Argo CD 3.4 to 3.6).
 pub(super) fn may_be_step(application: &Object) -> bool {
-    operations::is_generated(application)
-        && Application::of(application).spec().sync_policy().automated().is_none()
+    is_generated(application) && Application::of(application).spec().sync_policy().automated().is_none()
 }
 
 /// Returns true if a progressive sync has deployed the Application before.

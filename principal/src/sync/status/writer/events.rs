@@ -37,6 +37,7 @@ impl Before {
         let has_succeeded = ended == Some(&OperationPhase::Succeeded);
         let status = application.status();
         if (has_started || has_succeeded)
+            && !overview.last_operation.is_dry_run
             && let Some(state) = status.operation_state()
         {
             let operation = state.operation();

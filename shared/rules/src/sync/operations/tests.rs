@@ -294,6 +294,7 @@ fn withdrawal_removes_only_named_operation() {
     assert!(!has_state(&replaced(withdraw_operation(&first, seen, WithdrawnState::Removed))));
     let withdrawn = replaced(withdraw_operation(&first, seen, failed));
     assert_eq!((withdrawn.field("operation"), phase(&withdrawn)), (None, Some("Failed")));
+    assert!(Application::of(&withdrawn).status().operation_state().unwrap().sync_result().is_some());
     assert_eq!(withdraw_operation(&withdrawn, seen, failed), Decision::Nothing);
     // The next sync neither waits for the withdrawn one nor goes on with its state.
     let sync = json!({"sync": {"revision": "mended"}});
