@@ -330,12 +330,13 @@ impl<'a> Planner<'a> {
                 self.settle_entries();
                 self.answer_followers(&memory.changes);
                 self.hold_new();
-                if self.snapshot.doubt.is_none() {
-                    self.next.fault = ready.as_ref().err().map(|problem| problem.message.clone());
-                }
                 match ready {
                     Ok(policy) => self.step(policy, memory),
                     Err(_) => self.recall_scouts(),
+                }
+                // A new state would delay the edits, such as the pins of the scouts.
+                if self.snapshot.doubt.is_none() && !self.has_edits() {
+                    self.next.fault = ready.as_ref().err().map(|problem| problem.message.clone());
                 }
             }
         }
