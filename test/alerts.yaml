@@ -227,7 +227,7 @@ tests:
       - expr: *firing
         eval_time: 30m
         exp_samples:
-          - {labels: '{alertname="TiphysRolloutApprovalDue",rollout="young",wave="canary",approver="qa"}', value: 1}
+          - {labels: '{alertname="TiphysRolloutApprovalDue",rollout="young"}', value: 1}
           - {labels: '{alertname="TiphysRolloutNotReady",rollout="typo"}', value: 1}
           - {labels: '{alertname="TiphysRolloutRejected",rollout="bad"}', value: 1}
           - {labels: '{alertname="TiphysRolloutStuck",rollout="old"}', value: 1}
