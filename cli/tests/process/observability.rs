@@ -31,7 +31,7 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
 }
 
-/// Label values that only a pause, an outage or minutes of waiting bring about.
+/// Label values that only a pause, an outage, a due approval or minutes of waiting bring about.
 const LATE: &str = "\
 tiphys_principal_agent_state{state=\"stuck\"} 1
 tiphys_principal_agent_state{state=\"unreachable\"} 1
@@ -39,6 +39,7 @@ tiphys_principal_agent_state{state=\"stalled\",command=\"running\"} 1
 tiphys_principal_agent_state{state=\"paused\",command=\"pause\"} 1
 tiphys_principal_agent_state{state=\"pausing\",command=\"shutdown\"} 1
 tiphys_principal_agent_sleeping{agent_name=\"edge-2\"} 1
+tiphys_rollout_approval_due{rollout=\"shop-0\",wave=\"all\",approver=\"qa\"} 1
 tiphys_principal_unrendered_apps_of_apps{agent_name=\"edge-2\"} 1
 argocd_app_condition{namespace=\"edge-2\",name=\"web\",condition=\"WaitingForDependency\"} 1
 tiphys_principal_renderings_total{outcome=\"unknown\"} 1

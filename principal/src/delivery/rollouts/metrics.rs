@@ -101,30 +101,46 @@ pub(crate) fn register_rollouts(
 #[cfg(test)]
 mod tests {
     use prometheus::{Registry, TextEncoder};
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
+    fn page_of(report: Value) -> String {
+        let reports: Arc<[Report]> = Arc::new([serde_json::from_value(report).unwrap()]);
+        let registry = Registry::new();
+        register_rollouts(&registry, move || Arc::clone(&reports)).unwrap();
+        TextEncoder::new().encode_to_string(&registry.gather()).unwrap()
+    }
+
     #[test]
     fn broken_and_late_clusters_are_exported() {
-        let report: Report = serde_json::from_value(json!({
+        let page = page_of(json!({
             "name": "shop", "state": "accepted", "applications": 6, "unselected": 0, "waves": [],
             "accepted": {
                 "change": 2, "revisions": [], "healthy": 2, "pending": 0, "late": 3, "earlier": [],
                 "broken": [{"agent": "edge-2", "reason": "Degraded"}], "waiting_for": "maxParallel",
             },
-        }))
-        .unwrap();
-        let reports: Arc<[Report]> = Arc::new([report]);
-        let registry = Registry::new();
-        register_rollouts(&registry, move || Arc::clone(&reports)).unwrap();
-        let page = TextEncoder::new().encode_to_string(&registry.gather()).unwrap();
+        }));
         for sample in [
             r#"tiphys_rollout_accepted_clusters{rollout="shop",state="broken"} 1"#,
             r#"tiphys_rollout_accepted_clusters{rollout="shop",state="late"} 3"#,
             r#"tiphys_rollout_latecomers_waiting{rollout="shop"} 1"#,
         ] {
             assert!(page.contains(sample), "{sample} is not in {page}");
+        }
+    }
+
+    #[test]
+    fn only_a_due_approval_that_is_missing_is_exported() {
+        for is_due in [false, true] {
+            let approvers = json!([{"name": "qa"}, {"name": "security", "approved_by": "ada"}]);
+            let page = page_of(json!({
+                "name": "shop", "state": "progressing", "applications": 1, "unselected": 0, "is_approval_due": is_due,
+                "waves": [{"name": "canary", "state": "open", "quorum": 1, "approvers": approvers, "clusters": []}],
+            }));
+            let sample = r#"tiphys_rollout_approval_due{approver="qa",rollout="shop",wave="canary"} 1"#;
+            assert_eq!(page.contains(sample), is_due, "{page}");
+            assert!(!page.contains("security"), "{page}");
         }
     }
 }
