@@ -177,10 +177,8 @@ impl<T: Clone> Outbox<T> {
     pub fn overtake(&mut self, key: Key) {
         let Some(entry) = self.entries.get_mut(&key) else { return };
         let Some(flight) = entry.take_outdated_flight() else { return };
-        self.in_flight.remove(&flight.id);
-        self.due.remove(&(flight.due, key.clone()));
-        entry.put_back(flight);
-        self.enqueue(key);
+        // The newer message is no repetition, so its backoff begins anew.
+        self.requeue(key, InFlight { attempts: 0, ..flight });
     }
 
     /// Ends the delay before the start of an operation is repeated. Call it when the peer reports a change of the resource.
@@ -188,14 +186,13 @@ impl<T: Clone> Outbox<T> {
     /// The peer leaves a start unacknowledged for as long as something is in its way, such as a copy that it cannot create. So the
     /// delay can have grown to minutes when the way is free.
     pub fn repeat_operation(&mut self, key: &ResourceKey) {
-        self.end_delay_of_operation(Key::Resource(key.clone()));
+        self.end_delay_of_operation(&Key::Resource(key.clone()));
     }
 
-    fn end_delay_of_operation(&mut self, key: Key) {
-        let Some(entry) = self.entries.get_mut(&key) else { return };
-        let Some(flight) = entry.in_flight.take_if(|flight| flight.is_repeated_operation()) else { return };
-        self.due.remove(&(flight.due, key.clone()));
-        self.requeue(key, flight);
+    fn end_delay_of_operation(&mut self, key: &Key) {
+        if let Some(flight) = self.entries.get_mut(key).and_then(PendingMessages::take_repeated_operation) {
+            self.requeue(key.clone(), flight);
+        }
     }
 
     /// Drops an unsent delete of an object that exists again, or that the peer must have again. `is_same` gets the last state
@@ -271,7 +268,7 @@ impl<T: Clone> Outbox<T> {
         let older = entry.withdraw.take();
         entry.withdraw = if is_unsent { older.or(started) } else { started.or(older) };
         if entry.withdraw.is_some() {
-            self.end_delay_of_operation(key.clone());
+            self.end_delay_of_operation(&key);
         }
         self.requeue_or_remove(key);
     }
@@ -401,6 +398,7 @@ impl<T: Clone> Outbox<T> {
     /// Stops waiting for the acknowledgement of `flight`, and queues its message again unless a newer one replaces it.
     fn requeue(&mut self, key: Key, flight: InFlight<T>) {
         self.in_flight.remove(&flight.id);
+        self.due.remove(&(flight.due, key.clone()));
         let entry = self.entries.entry(key.clone()).or_default();
         entry.attempts = flight.attempts;
         entry.put_back(flight);
@@ -538,10 +536,13 @@ impl<T: Clone> Outbox<T> {
     }
 
     fn change(&mut self, key: Key, change: impl FnOnce(&mut PendingMessages<T>)) {
-        change(self.entries.entry(key.clone()).or_default());
+        let entry = self.entries.entry(key.clone()).or_default();
+        change(entry);
         // The new message may be the very one that clears the way for the operation, so it must not wait behind it.
-        self.end_delay_of_operation(key.clone());
-        self.enqueue(key);
+        match entry.take_repeated_operation() {
+            Some(flight) => self.requeue(key, flight),
+            None => self.enqueue(key),
+        }
     }
 
     /// Queues an entry that has more to send, and removes one that has nothing unsent or in flight.

@@ -21,7 +21,7 @@ pub(super) struct InFlight<T> {
 
 impl<T> InFlight<T> {
     /// Returns true if this is the start of an operation that the peer has left unacknowledged before.
-    pub(super) fn is_repeated_operation(&self) -> bool {
+    fn is_repeated_operation(&self) -> bool {
         matches!(self.item, Item::Operation(_)) && self.attempts > 1
     }
 }
@@ -98,6 +98,11 @@ impl<T> PendingMessages<T> {
     pub(super) fn only_repeats_operation(&self) -> bool {
         let is_repeated = self.in_flight.as_ref().is_some_and(InFlight::is_repeated_operation);
         is_repeated && self.state.is_none() && self.delete.is_none()
+    }
+
+    /// Takes the message in flight if it is the start of an operation that the peer has left unacknowledged before.
+    pub(super) fn take_repeated_operation(&mut self) -> Option<InFlight<T>> {
+        self.in_flight.take_if(|flight| flight.is_repeated_operation())
     }
 
     /// Takes the message in flight if it is an update or a request, and the next message is a newer one of its sort.
