@@ -35,6 +35,14 @@ impl Mapping {
         }
     }
 
+    /// Returns the service that an Application of `agent` deploys. This undoes [`Self::name`], and leaves other names as they are.
+    pub(super) fn service<'a>(self, application: &'a str, agent: &str) -> &'a str {
+        match self {
+            Self::DestinationBased => application.strip_suffix(&format!("-{agent}")).unwrap_or(application),
+            Self::NamespaceBased => application,
+        }
+    }
+
     /// Returns the number of a cluster's first numbered guestbook. The clusters before it have `earlier` such guestbooks.
     pub(super) fn first_number(self, earlier: usize) -> usize {
         match self {

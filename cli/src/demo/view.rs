@@ -191,8 +191,7 @@ fn table(fleet: &Fleet, agents: &[(AgentState, Counts)]) -> Table {
         let labels = fleet.labels.get(&agent.name).into_iter().flatten();
         let labels: Vec<_> = labels.map(|(key, value)| format!("{key}={value}")).collect();
         // The row names the cluster already, and the whole names would not fit into 80 columns.
-        let suffix = format!("-{}", agent.name);
-        let degraded = counts.degraded.iter().map(|name| name.strip_suffix(&suffix).unwrap_or(name));
+        let degraded = counts.degraded.iter().map(|name| fleet.mapping.service(name, &agent.name));
         let degraded: Vec<_> = degraded.map(str::to_owned).collect();
         [
             agent.name.clone(),
