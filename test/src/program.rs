@@ -82,19 +82,24 @@ fn log_to(writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static) {
     _ = tracing_subscriber::registry().with(fmt::layer().with_writer(writer)).with(filter).try_init();
 }
 
-/// Returns the program `tiphys` that a tool starts: the given one, or the nearest one in the tool's own directory or above it.
+/// Returns the program `tiphys` that a tool starts: the given one, or the one that was built with the tool.
 pub fn built(given: Option<PathBuf>) -> anyhow::Result<PathBuf> {
-    if let Some(program) = given {
-        ensure!(program.is_file(), "there is no {}", program.display());
-        return Ok(std::path::absolute(program)?);
-    }
-    let own = std::env::current_exe().context("cannot tell where this program is")?;
-    // Cargo keeps tests somewhere below the directory of the binaries.
-    let nearest = own.ancestors().map(|directory| directory.join("tiphys")).find(|program| program.is_file());
+    let program = match given {
+        Some(program) => std::path::absolute(program)?,
+        None => directory_of_binaries()?.join("tiphys"),
+    };
     let build = if cfg!(debug_assertions) { "cargo build" } else { "cargo build --release -p tiphys" };
-    nearest.with_context(|| {
-        format!("there is no tiphys near {}: run `{build}` first, or give its path", own.display())
-    })
+    ensure!(program.is_file(), "there is no {}: run `{build}` first, or give its path", program.display());
+    Ok(program)
+}
+
+/// Returns the directory of this program's Cargo profile, below which Cargo keeps the tests. A program that has been copied
+/// elsewhere gets its own directory.
+fn directory_of_binaries() -> anyhow::Result<PathBuf> {
+    let own = std::env::current_exe().context("cannot tell where this program is")?;
+    let profile = own.ancestors().find(|directory| directory.join(".cargo-lock").is_file());
+    let directory = profile.or(own.parent()).context("this program is in no directory")?;
+    Ok(directory.to_owned())
 }
 
 /// Returns the command `tiphys` with the words of this line, for the control plane of this kubeconfig.
