@@ -113,7 +113,13 @@ impl SyncTopic {
         self.late_syncs.lock().retain(|_, requested_at| requested_at.elapsed() < REFRESH_LIFETIME);
         let is_requested = self.late_syncs.lock().contains_key(id);
         if !is_requested {
-            let refresh = |existing: &Object| Ok((with_refresh(Decision::Nothing, Some(existing)), ()));
+            // A refresh would be outdated when the way is free, and its status would make the principal repeat the request.
+            let refresh = |existing: &Object| {
+                let translated = self.with_local_children(sync.json(), existing);
+                let operation = translated.as_ref().unwrap_or(sync.json());
+                self.check_way_is_free(key, existing, incoming, operation, Some(id))?;
+                Ok((with_refresh(Decision::Nothing, Some(existing)), ()))
+            };
             self.edit_application_returning(key, incoming, refresh).await?;
             self.late_syncs.lock().insert(id.to_owned(), Instant::now());
         }
@@ -143,19 +149,7 @@ impl SyncTopic {
     ) -> Result<(Decision, Option<String>), Blocker> {
         let translated = self.with_local_children(operation, existing);
         let operation = translated.as_ref().unwrap_or(operation);
-        if operations::must_wait(existing, operation, request) {
-            return Err(Blocker::Temporary(
-                "the previous operation has not started yet, or is being terminated",
-            ));
-        }
-        // An operation on the old copy would be deleted with it.
-        if existing.is_deleting() && self.is_accepted(key, incoming) {
-            return Err(Blocker::Temporary("the application is being replaced by a new one"));
-        }
-        let refusal = self.refused_spec(key, existing);
-        if refusal.as_ref().is_some_and(|refusal| !refusal.is_lasting()) {
-            return Err(Blocker::Temporary("the present spec of the application is tried again"));
-        }
+        self.check_way_is_free(key, existing, incoming, operation, request)?;
 
         if let Some(age) = age_of_sync(incoming)
             && let Some(why) = late_syncs::superseded(existing, Operation::new(operation), age, clock::now())
@@ -168,7 +162,7 @@ impl SyncTopic {
 
         let failure = if let Err(ambiguous) = &translated {
             Some(ambiguous.to_string())
-        } else if let Some(refusal) = refusal {
+        } else if let Some(refusal) = self.refused_spec(key, existing) {
             Some(format!(
                 "the cluster does not accept the present spec of the application: {}",
                 refusal.reason
@@ -186,6 +180,30 @@ impl SyncTopic {
             None => self.outbound.reconciler.set_operation(key, existing, operation, request),
         };
         Ok((decision, None))
+    }
+
+    /// Fails if the operation has to wait for something on the local Application `existing` that will end by itself.
+    fn check_way_is_free(
+        &self,
+        key: &ResourceKey,
+        existing: &Object,
+        incoming: &Object,
+        operation: &Value,
+        request: Option<&str>,
+    ) -> Result<(), Blocker> {
+        if operations::must_wait(existing, operation, request) {
+            return Err(Blocker::Temporary(
+                "the previous operation has not started yet, or is being terminated",
+            ));
+        }
+        // An operation on the old copy would be deleted with it.
+        if existing.is_deleting() && self.is_accepted(key, incoming) {
+            return Err(Blocker::Temporary("the application is being replaced by a new one"));
+        }
+        if self.refused_spec(key, existing).is_some_and(|refusal| !refusal.is_lasting()) {
+            return Err(Blocker::Temporary("the present spec of the application is tried again"));
+        }
+        Ok(())
     }
 
     /// Returns the operation with this cluster's namespaces for the child Applications that it selects.

@@ -115,7 +115,9 @@ impl Outbound {
     /// Brings the agent's outbox in line with the status `on_cluster`. Call it before that status is written.
     pub(crate) fn review_operation(&self, agent: &Agent, key: &ResourceKey, on_cluster: &Object) {
         self.withdraw_abandoned_sync(agent, key, on_cluster);
-        if agent.outbox.read(|outbox| outbox.is_pending(key)) {
+        // An agent of 0.2.0 answers each repetition with a refresh, whose status must not cause the next repetition.
+        let may_start = !Application::of(on_cluster).has_operation() && !on_cluster.is_deleting();
+        if may_start && agent.outbox.read(|outbox| outbox.is_pending(key)) {
             agent.outbox.fill(|outbox| outbox.repeat_operation(key));
         }
     }
