@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use tiphys_model::argocd::Operation;
+use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Kind, Object, ResourceKey};
 use tiphys_rules::sync::mirror::Desired;
 use tiphys_rules::sync::operations;
@@ -60,8 +61,8 @@ impl Reconciler {
         }
     }
 
-    /// Like [`operations::set_operation`], but the same write has the spec that the gate allows because of this operation. With the
-    /// held spec, automated sync would undo the operation.
+    /// Like [`operations::set_operation`], but the same write has the spec with which the operation is to run. That reverts a local
+    /// edit, and has what the gate allows because of this operation. With the held spec, automated sync would undo the operation.
     pub fn set_operation(
         &self,
         key: &ResourceKey,
@@ -70,11 +71,13 @@ impl Reconciler {
         request: Option<&str>,
     ) -> Decision {
         let decision = operations::set_operation(existing, operation, request);
-        if let Decision::Replace(started) = &decision
-            && self.gate.get().is_some_and(|gate| gate.on_operation(key, Operation::new(operation)))
-            && let with_spec @ Decision::Replace(_) = self.decide(key, Some(&**started))
+        let Decision::Replace(started) = &decision else { return decision };
+        let is_released =
+            self.gate.get().is_some_and(|gate| gate.on_operation(key, Operation::new(operation)));
+        if let Decision::Replace(wanted) = self.decide(key, Some(&**started))
+            && (is_released || wanted.field("spec") != started.field("spec"))
         {
-            return with_spec;
+            return Decision::Replace(wanted);
         }
         decision
     }

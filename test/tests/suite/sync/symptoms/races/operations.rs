@@ -92,6 +92,43 @@ async fn sync_waits_for_running_one_that_watch_has_missed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_sync_refreshes_only_when_its_way_is_free() {
+    let (fleet, _agent, requests) = start(&Valve::default()).await;
+    let (cluster, control) = applications(&fleet);
+    merge(&control, APP, json!({"spec": {"syncPolicy": {"automated": {}}}})).await;
+    Fleet::until_is(&cluster, APP, "automated sync", |copy| !copy.data["spec"]["syncPolicy"].is_null()).await;
+    merge(&cluster, APP, sync("automated")).await;
+    Fleet::operate(&cluster, APP, "Running").await;
+    Fleet::until_is(&control, APP, "the running sync", |app| !app.data["status"].is_null()).await;
+    merge(&control, APP, sync("requested")).await;
+    until_repeated(&requests).await;
+
+    // The agent handles this edit after the repeated request.
+    merge(&control, APP, json!({"metadata": {"labels": {"team": "red"}}})).await;
+    let copy = Fleet::until_is(&cluster, APP, "the edit", |copy| copy.labels()["team"] == "red").await;
+    assert!(!copy.annotations().contains_key(annotation::REFRESH));
+
+    Fleet::operate(&cluster, APP, "Succeeded").await;
+    Fleet::until_is(&cluster, APP, "the refresh", |copy| {
+        copy.annotations().contains_key(annotation::REFRESH)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sync_never_runs_with_an_edit_made_on_the_cluster() {
+    let valve = Valve::default();
+    let (fleet, _agent, _) = start(&valve).await;
+    let (cluster, control) = applications(&fleet);
+    let wanted = cluster.get(APP).await.unwrap().data["spec"].clone();
+    valve.close();
+    merge(&cluster, APP, json!({"spec": {"destination": {"namespace": "elsewhere"}}})).await;
+    merge(&control, APP, sync("requested")).await;
+    let copy = Fleet::until_is(&cluster, APP, "the sync", |copy| !copy.data["operation"].is_null()).await;
+    assert_eq!(copy.data["spec"], wanted);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sync_requested_during_write_of_older_status_stays() {
     let (mut fleet, valve) = (prepare(Mode::Managed).await, Valve::default());
     fleet.as_principal = Some(valve.connect(&fleet.control, Traffic::Writes));
