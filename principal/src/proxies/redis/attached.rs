@@ -111,9 +111,11 @@ fn refreshed_tree(subscriptions: &Subscriptions, key: &ResourceKey) -> Option<(A
 }
 
 /// Argo CD's API adds the annotation `hydrate` to each refresh. Git's webhook, for which nobody waits, adds it only to an
-/// Application with a hydrator (`RefreshApp`, Argo CD 3.4).
+/// Application with a hydrator (`RefreshApp`, Argo CD 3.4), so the refreshes of such an Application cannot be told apart.
 fn is_refreshed_by_user(application: &Object) -> bool {
-    has_refresh(application) && application.annotation(annotation::HYDRATE).is_some()
+    has_refresh(application)
+        && application.annotation(annotation::HYDRATE).is_some()
+        && Application::of(application).spec().source_hydrator().is_none()
 }
 
 async fn ask(agent: &Agent, channel: &str, duration: Duration) {
