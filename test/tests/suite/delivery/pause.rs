@@ -1,5 +1,6 @@
 //! Pauses of the whole fleet.
 
+mod connecting;
 mod on_cluster;
 
 use axum::body::Body;

@@ -18,12 +18,12 @@ use tower::{BoxError, Service as _, service_fn};
 use super::{command, create_project, issue, until_agents};
 use crate::harness::fleet::{Fleet, merge, revision};
 
-fn is_closed(project: &DynamicObject) -> bool {
+pub(super) fn is_closed(project: &DynamicObject) -> bool {
     project.data["spec"]["syncWindows"][0]["kind"] == "deny"
 }
 
 /// Creates an AppProject on the cluster.
-async fn own_project(fleet: &Fleet, name: &str) -> Api<DynamicObject> {
+pub(super) async fn own_project(fleet: &Fleet, name: &str) -> Api<DynamicObject> {
     let project = json!({
         "apiVersion": "argoproj.io/v1alpha1", "kind": "AppProject", "metadata": {"name": name},
         "spec": {"sourceRepos": ["*"]},
@@ -33,7 +33,7 @@ async fn own_project(fleet: &Fleet, name: &str) -> Api<DynamicObject> {
     projects
 }
 
-async fn copy(fleet: &Fleet) -> Api<DynamicObject> {
+pub(super) async fn copy(fleet: &Fleet) -> Api<DynamicObject> {
     fleet.create("agent", "guestbook").await;
     let here = fleet.at_cluster(Kind::Application, "agent");
     Fleet::until_is(&here, "guestbook", "the copy", |_| true).await;
