@@ -432,8 +432,7 @@ impl Reconciler {
             }
             done
         };
-        // With this level, the span names the resource on the lines of every level.
-        self.with_lock(key, writing.instrument(tracing::error_span!("resource", %key))).await
+        self.with_lock(key, writing.instrument(resource_span(key))).await
     }
 
     /// After the API server has refused a write, makes the former copy allow no more than its owner wants. See [`refused`].
@@ -468,7 +467,7 @@ impl Reconciler {
         key: &ResourceKey,
         decide: impl Fn(Option<&Object>) -> Decision + Sync,
     ) -> Result<WriteResult, Error> {
-        self.with_lock(key, self.write(key, &decide)).await
+        self.with_lock(key, self.write(key, &decide).instrument(resource_span(key))).await
     }
 
     /// Like [`Self::apply`] or [`Self::apply_unrecorded`], but also returns the second result of `decide`. After each conflict,
@@ -590,4 +589,9 @@ impl Reconciler {
     pub fn mark(&self, key: ResourceKey, cause: Cause) {
         self.queue.enqueue(key, cause);
     }
+}
+
+/// Returns the span of a write. With this level, it names the resource on the log lines of every level.
+fn resource_span(key: &ResourceKey) -> tracing::Span {
+    tracing::error_span!("resource", %key)
 }
