@@ -67,7 +67,7 @@ impl Component for Outbound {
         tokio::join!(operation_ids, global_projects, deletions);
     }
 
-    /// Sends the change of a resource to the agents that it affects. Changes of copies are left to the mirrors.
+    /// Sends the change of a resource to the agents that it affects. The copies of autonomous agents have their own component.
     fn on_resource(&self, &ResourceChange { kind, change, is_autonomous_copy }: &ResourceChange<'_>) {
         if kind.merged_entries().is_some() {
             self.send_merged(kind, change);
