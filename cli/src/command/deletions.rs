@@ -149,9 +149,21 @@ pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failu
         }
         Some(Verb::Cancel(mut verb)) => {
             verb.selection.agents = agents;
-            cancel::cancel(&site, &select(&listing, &verb)?, &verb.consent, verb.dry_run.dry_run).await
+            let selected = select(&listing, &verb)?;
+            if selected.is_empty() {
+                return finish_without_any(&listing);
+            }
+            cancel::cancel(&site, &selected, &verb.consent, verb.dry_run.dry_run).await
         }
     }
+}
+
+/// Ends a command that has selected no deletion. Others may be held all the same.
+fn finish_without_any(listing: &Listing) -> Result<(), Failure> {
+    if listing.held.is_empty() {
+        return output::finish("no deletions are held");
+    }
+    output::finish("no held deletion matches; `tiphys deletions` lists the others")
 }
 
 fn has_held_deletions(listing: &Listing, agent: &AgentName) -> bool {
@@ -189,7 +201,7 @@ impl Selection {
 fn list(listing: &Listing, selection: &Selection, format: Format) -> Result<(), Failure> {
     let selected: Vec<&HeldDeletion> = listing.held.iter().filter(|held| selection.includes(held)).collect();
     if selected.is_empty() && format.is_table() {
-        return output::finish("no deletions are held");
+        return finish_without_any(listing);
     }
     print(listing, selected, format)
 }
@@ -290,7 +302,7 @@ fn select<'a>(listing: &'a Listing, options: &Confirm) -> Result<Vec<&'a HeldDel
 async fn confirm(site: &Site, listing: &Listing, options: &Confirm, format: Format) -> Result<(), Failure> {
     let selected = select(listing, options)?;
     if selected.is_empty() {
-        return output::finish("no deletions are held");
+        return finish_without_any(listing);
     }
     let shown = held_deletion::shown(selected.iter().copied());
     let question = question(&selected);

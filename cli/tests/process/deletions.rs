@@ -60,6 +60,10 @@ async fn held_deletions_are_listed_with_reason_and_remedy() {
         assert_eq!((run.stdout.as_str(), run.stderr.as_str()), ("", "no deletions are held\n"), "{line}");
     }
     let operator = with_list().await;
+    for line in ["deletions confirm --reason last-keys", "deletions cancel --reason last-keys"] {
+        let run = operator.does(line).await;
+        assert_eq!(run.stderr, "no held deletion matches; `tiphys deletions` lists the others\n", "{line}");
+    }
     let table = operator.does("deletions").await.stdout;
     assert!(table.starts_with("AGENT   KIND         NAME         REASON      SINCE\n"), "{table}");
     assert!(

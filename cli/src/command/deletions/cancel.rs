@@ -129,9 +129,6 @@ pub(super) async fn cancel(
     consent: &Consent,
     dry_run: bool,
 ) -> Result<(), Failure> {
-    if selected.is_empty() {
-        return output::finish("no deletions are held");
-    }
     let deleting = find_originals(site, selected).await?;
     let others = selected.len() - deleting.len();
     if others > 0 {
