@@ -258,7 +258,8 @@ fn summary(wave: &Wave) -> String {
     }
 
     for approver in &wave.approvers {
-        if approver.approved_by.is_some() {
+        // The approver may be the very one who has rejected the wave afterwards.
+        if approver.approved_by.is_some() && wave.state != WaveState::Rejected {
             parts.push(format!("approved by {}", approver.name));
         } else if wave.state == WaveState::Open {
             parts.push(format!("waits for {}", approver.name));
