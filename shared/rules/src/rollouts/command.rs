@@ -72,7 +72,7 @@ pub struct Vote {
 /// The reason for which a command is not possible in the rollout's present state.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    #[error("no wave is open")]
+    #[error("no wave is open: look at the status again")]
     NoOpenWave,
     #[error("the command is for change {named}, but the newest change is {newest}: look at the status again")]
     OtherChange { named: u64, newest: u64 },
