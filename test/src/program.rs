@@ -98,7 +98,7 @@ pub fn built(given: Option<PathBuf>) -> anyhow::Result<PathBuf> {
 fn directory_of_binaries() -> anyhow::Result<PathBuf> {
     let own = std::env::current_exe().context("cannot tell where this program is")?;
     let profile = own.ancestors().find(|directory| directory.join(".cargo-lock").is_file());
-    let directory = profile.or(own.parent()).context("this program is in no directory")?;
+    let directory = profile.or_else(|| own.parent()).context("this program is in no directory")?;
     Ok(directory.to_owned())
 }
 

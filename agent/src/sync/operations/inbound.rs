@@ -116,7 +116,7 @@ impl SyncTopic {
             // A refresh would be outdated when the way is free, and its status would make the principal repeat the request.
             let refresh = |existing: &Object| {
                 let translated = self.with_local_children(sync.json(), existing);
-                let operation = translated.as_ref().unwrap_or(sync.json());
+                let operation = translated.as_ref().unwrap_or_else(|_| sync.json());
                 self.check_way_is_free(key, existing, incoming, operation, Some(id))?;
                 Ok((with_refresh(Decision::Nothing, Some(existing)), ()))
             };
