@@ -25,6 +25,7 @@ const REPEAT_TIME: Duration = Duration::from_secs(60);
 
 const NO_WITHDRAWAL: &str =
     ". If it has reached the cluster, remove it there, too: argocd-agent cannot withdraw it";
+/// The beginning of the stored reason while the agent leaves a sync unacknowledged. A report can add why it does.
 const NOT_ACCEPTED: &str = "the agent has not accepted it yet";
 const NOT_STARTED: &str = "the cluster's application controller has not started it; it is busy, or does not watch the Application's namespace";
 const BEING_DELETED: &str = "the Application is being deleted";
@@ -322,7 +323,10 @@ impl WaitingSync<'_> {
         match facts.outage() {
             Some(outage) if outage.grace == GraceState::Running && self.shown.is_none() => None,
             Some(outage) => Some(outage.cause.clone()),
-            None if facts.delivery.is_pending => Some(NOT_ACCEPTED.to_owned()),
+            None if facts.delivery.is_pending => {
+                let known = self.shown.filter(|shown| is_unaccepted(shown));
+                Some(known.map_or(NOT_ACCEPTED, |shown| &shown.reason).to_owned())
+            }
             None => Some(NOT_STARTED.to_owned()),
         }
     }
@@ -409,6 +413,24 @@ pub(super) fn take_report(
     if !stays {
         plan.overlay.sync = None;
     }
+    if let Some(LocalSync::Queued(queued)) = &mut plan.overlay.sync
+        && is_unaccepted(queued)
+    {
+        // The queued sync covers the state of the running one, which may hang in a hook.
+        queued.reason = match &copy.overview().progress {
+            Some(progress) => format!("{NOT_ACCEPTED}, because another {progress}"),
+            None => NOT_ACCEPTED.to_owned(),
+        };
+    }
+}
+
+fn is_unaccepted(queued: &QueuedSync) -> bool {
+    queued.reason.starts_with(NOT_ACCEPTED)
+}
+
+/// Returns true if a plan begins to show that the agent has not accepted a sync. Only a report can tell why.
+pub(super) fn reason_needs_report(plan: &StatusPlan) -> bool {
+    queued(&plan.overlay).is_some_and(is_unaccepted) && !queued(&plan.before).is_some_and(is_unaccepted)
 }
 
 /// Returns true if the cluster's last operation is newer than a failure. The clocks of both sides decide that only in the first

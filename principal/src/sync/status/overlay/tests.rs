@@ -440,6 +440,23 @@ fn queued_sync_can_be_terminated_or_removed() {
 }
 
 #[test]
+fn queued_sync_names_the_running_sync_that_it_waits_for() {
+    let mut stored = Stored::new(&synced()).with_sync(by_user());
+    assert!(stored.visit(&sending(), 1060).needs_report);
+    assert!(stored.message().ends_with("the agent has not accepted it yet"), "{}", stored.message());
+
+    let mut running = synced();
+    running["operationState"] = json!({"phase": "Running", "message": "waiting for a hook"});
+    stored.report(&running, &sending(), 1061);
+    assert!(!stored.visit(&sending(), 1070).needs_report);
+    let expected = "the agent has not accepted it yet, because another sync is running: waiting for a hook";
+    assert!(stored.message().ends_with(expected), "{}", stored.message());
+
+    stored.report(&synced(), &sending(), 1080);
+    assert!(stored.message().ends_with("the agent has not accepted it yet"), "{}", stored.message());
+}
+
+#[test]
 fn deletion_fails_a_sync_that_waits() {
     let mut in_grace_period = offline();
     if let Link::Lost(outage) = &mut in_grace_period.link {

@@ -114,6 +114,7 @@ fn owe_refresh(plan: &mut StatusPlan, stored: &Object, requested: Refresh, now: 
 /// Makes a reachable cluster do the refresh that it owes, or send the report that ends the overlay.
 pub(super) fn ask_cluster(plan: &mut StatusPlan, stored: &Object, facts: &Facts) {
     let Link::Connected { can_be_asked, .. } = facts.link else { return };
+    plan.needs_report = can_be_asked && sync::reason_needs_report(plan);
     if has_refresh(stored) {
         return;
     }
@@ -128,7 +129,7 @@ pub(super) fn ask_cluster(plan: &mut StatusPlan, stored: &Object, facts: &Facts)
     };
     match refresh {
         Some(refresh) if !facts.is_paused() => plan.refresh = RefreshRequest::Set(refresh),
-        Some(_) | None => plan.needs_report = needs_report && can_be_asked,
+        Some(_) | None => plan.needs_report |= needs_report && can_be_asked,
     }
 }
 
