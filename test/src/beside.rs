@@ -5,7 +5,9 @@ mod churn;
 mod clicks;
 mod layout;
 mod page;
+mod reconnect;
 mod report;
+mod tunnel;
 mod workload;
 
 use std::path::{Path, PathBuf};
@@ -21,6 +23,9 @@ pub use self::report::Report;
 use self::report::section_of;
 use crate::installation::Servers;
 use crate::program;
+
+/// How often each agent reconnects at each round trip.
+const RECONNECTS: usize = 3;
 
 pub struct Plan {
     pub tiphys: PathBuf,
@@ -68,12 +73,19 @@ async fn measure(plan: &Plan, logs: &Path) -> anyhow::Result<Report> {
         for layout in &layouts {
             layout.link.set_round_trip(round_trip);
         }
-        // The outage comes first, because both sides learn the round trip when the agent connects.
         if !plan.outage.is_zero() {
             eprintln!("{section}: breaking the links");
             let recoveries = try_join_all(users.iter().map(|user| user.recover(plan.outage))).await?;
             for (installation, sample) in recoveries.into_iter().enumerate() {
                 report.add(&section, installation, &[sample]);
+            }
+        }
+        // Both sides learn the round trip when the agent connects, so this precedes the clicks.
+        eprintln!("{section}: reconnects");
+        for _ in 0..RECONNECTS {
+            for (installation, layout) in layouts.iter().enumerate() {
+                let Some(tunnel) = &layout.tunnel else { continue };
+                report.add(&section, installation, &reconnect::measure(layout, tunnel, logs).await?);
             }
         }
         // They take turns, so that none takes CPU time from another, and all meet the same noise.
@@ -92,6 +104,12 @@ async fn measure(plan: &Plan, logs: &Path) -> anyhow::Result<Report> {
     let costs = try_join_all(layouts.iter().map(|layout| churn::measure(layout, plan.churn))).await?;
     for (installation, samples) in costs.iter().enumerate() {
         report.add("while pods keep changing", installation, samples);
+    }
+
+    eprintln!("stalling readers");
+    for (installation, layout) in layouts.iter().enumerate() {
+        let Some(tunnel) = &layout.tunnel else { continue };
+        report.add("for each stalled reader", installation, &tunnel.stall_readers().await?);
     }
     Ok(report)
 }

@@ -23,6 +23,8 @@ pub enum Mapping {
 pub struct ProcessFleet {
     pub control: ControlPlane,
     pub principal: Principal,
+    /// The port of the principal's resource proxy.
+    pub proxy_port: u16,
     /// The control plane's components, which have no application controller.
     pub argocd: ArgoCd,
     /// The address of Argo CD's API.
@@ -95,7 +97,7 @@ impl ProcessFleet {
         }
         argocd.applicationset_controller(&repo_server)?;
         let argocd_address = argocd.server(&repo_server, &format!("127.0.0.1:{redis_port}"))?;
-        Ok(Self { control, principal, argocd, argocd_address, clusters })
+        Ok(Self { control, principal, proxy_port, argocd, argocd_address, clusters })
     }
 }
 

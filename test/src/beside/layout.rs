@@ -9,6 +9,7 @@ use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
 use tiphys_model::rendering::Rendering;
 
+use super::tunnel::Tunnel;
 use crate::argocd::{ArgoCd, settings};
 use crate::chaos::proxy::{Climate, Proxy};
 use crate::git;
@@ -27,6 +28,8 @@ pub(super) struct Layout {
     pub(super) cluster: Client,
     /// All traffic between control plane and cluster passes this proxy.
     pub(super) link: Proxy,
+    /// Plain Argo CD has no tunnel.
+    pub(super) tunnel: Option<Tunnel>,
     /// The address of Argo CD's API.
     pub(super) argocd: SocketAddr,
     /// The processes of Argo CD and Tiphys at the control plane.
@@ -46,10 +49,13 @@ impl Layout {
         let mut fleet =
             ProcessFleet::start(servers, binary, logs, &[CLUSTER], Mapping::ByDestination, rendering).await?;
         let cluster = fleet.clusters.pop().context("the fleet has no cluster")?;
+        let kubeconfig = fleet.control.proxy_kubeconfig(CLUSTER, fleet.proxy_port)?;
+        let tunnel = Tunnel::new(kubeconfig, &fleet.principal.process, &cluster.agent).await?;
         Ok(Self {
             control: fleet.control,
             cluster: cluster.client,
             link: cluster.link,
+            tunnel: Some(tunnel),
             argocd: fleet.argocd_address.parse()?,
             at_control_plane: fleet.argocd.processes.into_iter().chain([fleet.principal.process]).collect(),
             on_cluster: cluster.argocd.processes.into_iter().chain([cluster.agent]).collect(),
@@ -77,6 +83,7 @@ impl Layout {
             control,
             cluster: cluster.client(),
             link,
+            tunnel: None,
             argocd: argocd.server(&repo_server, &redis)?.parse()?,
             at_control_plane: argocd.processes,
             on_cluster: Vec::new(),

@@ -44,8 +44,9 @@ struct Row {
 }
 
 impl Row {
-    fn medians(&self) -> impl Iterator<Item = f64> {
-        self.samples.iter().map(|samples| median(samples.iter().copied()).unwrap_or_default())
+    /// Returns the median of each installation, or `None` for one to which the row does not apply.
+    fn medians(&self) -> impl Iterator<Item = Option<f64>> {
+        self.samples.iter().map(|samples| median(samples.iter().copied()))
     }
 }
 
@@ -79,8 +80,9 @@ impl Report {
             self.rows.iter().filter(move |row| row.is_wait && row.section == section)
         };
         let count = |(at_near, at_far): (&Row, &Row)| {
-            let growths = at_near.medians().zip(at_far.medians()).map(|(short, long)| long - short);
-            let samples = growths.map(|growth| vec![round(growth / added_milliseconds)]).collect();
+            let growths = at_near.medians().zip(at_far.medians()).map(|(short, long)| Some(long? - short?));
+            let trips = growths.map(|growth| Some(round(growth? / added_milliseconds)));
+            let samples = trips.map(Vec::from_iter).collect();
             Row { section: "round trips".to_owned(), name: at_near.name, is_wait: false, samples }
         };
         let counted: Vec<Row> = waits(near).zip(waits(far)).map(count).collect();
@@ -100,11 +102,14 @@ impl fmt::Display for Report {
             for row in section {
                 let unit = if row.is_wait { ", ms" } else { "" };
                 write!(f, "\n  {:38}", format!("{}{unit}", row.name))?;
-                let medians: Vec<f64> = row.medians().collect();
+                let medians: Vec<Option<f64>> = row.medians().collect();
                 for median in &medians {
-                    write!(f, "{median:10.1}")?;
+                    match median {
+                        Some(median) => write!(f, "{median:10.1}")?,
+                        None => write!(f, "{:>10}", "-")?,
+                    }
                 }
-                if let [plain, tiphys, ..] = medians[..]
+                if let [Some(plain), Some(tiphys), ..] = medians[..]
                     && plain >= 0.5
                 {
                     write!(f, "{:16.3}", tiphys / plain)?;
@@ -122,7 +127,7 @@ mod tests {
     #[test]
     fn round_trips_follow_from_the_growth_of_a_wait() {
         let [near, far] = [100, 600].map(Duration::from_millis);
-        let mut report = Report::new(vec!["plain", "Tiphys"]);
+        let mut report = Report::new(vec!["plain", "Tiphys", "unmeasured"]);
         for round_trip in [near, far] {
             for (installation, trips) in [(0, 4), (1, 1)] {
                 let wait = Sample::wait("sync", Duration::from_secs(2) + trips * round_trip);
@@ -132,6 +137,6 @@ mod tests {
         report.count_round_trips(near, far);
         let [.., before, counted] = report.rows.as_slice() else { panic!("{report:?}") };
         assert_ne!(before.section, counted.section);
-        assert_eq!((counted.name, counted.medians().collect()), ("sync", vec![4.0, 1.0]));
+        assert_eq!((counted.name, counted.medians().collect()), ("sync", vec![Some(4.0), Some(1.0), None]));
     }
 }

@@ -56,6 +56,7 @@ struct Shared {
     stormy: Mutex<bool>,
     round_trip: Mutex<Duration>,
     refuses_until: Mutex<Option<Instant>>,
+    first_connection: Mutex<Option<Instant>>,
     rng: Mutex<fastrand::Rng>,
     orders: broadcast::Sender<Order>,
     faults: AtomicU64,
@@ -78,6 +79,7 @@ impl Proxy {
             stormy: Mutex::new(false),
             round_trip: Mutex::default(),
             refuses_until: Mutex::default(),
+            first_connection: Mutex::default(),
             rng: Mutex::new(rng),
             orders: broadcast::channel(16).0,
             faults: AtomicU64::new(0),
@@ -122,7 +124,13 @@ impl Proxy {
     /// Refuses new connections for `time`.
     pub fn refuse(&self, time: Duration) {
         *self.shared.refuses_until.lock() = Some(Instant::now() + time);
+        *self.shared.first_connection.lock() = None;
         self.shared.note_fault();
+    }
+
+    /// Returns when the first connection was accepted since the last call of [`Self::refuse`].
+    pub fn first_connection(&self) -> Option<Instant> {
+        *self.shared.first_connection.lock()
     }
 
     /// Bytes of all connections so far, in both directions.
@@ -230,6 +238,7 @@ async fn serve(listener: TcpListener, shared: Arc<Shared>, cancel: CancellationT
             reset(&client);
             continue;
         };
+        shared.first_connection.lock().get_or_insert_with(Instant::now);
         let (shared, cancel) = (Arc::clone(&shared), cancel.clone());
         tokio::spawn(async move {
             tokio::select! {

@@ -4,7 +4,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use kube::Client;
+use kube::config::Kubeconfig;
+use serde_json::json;
 use tiphys_agent::ProxyPolicy;
 use tiphys_agent::fleet::sessions::Grpc;
 use tiphys_core::process::clock;
@@ -66,6 +70,22 @@ impl Builder {
 
     pub fn client_certificate(&self, name: &str) -> anyhow::Result<TlsCredentials> {
         Ok(self.ca.issue_client::<&str>(name, &[], clock::now(), DAY)?)
+    }
+
+    /// Returns a kubeconfig with which a client reaches the cluster of `agent` through the resource proxy at this port.
+    pub fn proxy_kubeconfig(&self, agent: &str, port: u16) -> anyhow::Result<Kubeconfig> {
+        let own = self.client_certificate(agent)?;
+        let file = json!({
+            "apiVersion": "v1", "kind": "Config", "current-context": "proxy",
+            "clusters": [{"name": "proxy", "cluster": {
+                "server": format!("https://127.0.0.1:{port}"), "certificate-authority-data": STANDARD.encode(&own.ca),
+            }}],
+            "users": [{"name": "proxy", "user": {
+                "client-certificate-data": STANDARD.encode(&own.chain), "client-key-data": STANDARD.encode(own.key.expose()),
+            }}],
+            "contexts": [{"name": "proxy", "context": {"cluster": "proxy", "user": "proxy", "namespace": self.namespace}}],
+        });
+        Ok(serde_json::from_value(file)?)
     }
 
     pub fn server_tls(&self, policy: Policy) -> anyhow::Result<ServerTls> {

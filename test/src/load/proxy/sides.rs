@@ -6,11 +6,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use clap::ValueEnum;
-use kube::config::{KubeConfigOptions, Kubeconfig};
-use serde_json::json;
+use kube::config::KubeConfigOptions;
 use tempfile::TempDir;
 use tiphys_core::body;
 use tiphys_core::security::pki::Ca;
@@ -90,20 +87,7 @@ impl Sides {
 
     /// Waits until the proxy serves the cluster.
     async fn api_server(&self, proxy: SocketAddr) -> anyhow::Result<ApiServer> {
-        let material = load(self.folder.path())?.client_certificate(AGENT)?;
-        let file = json!({
-            "apiVersion": "v1", "kind": "Config", "current-context": "proxy",
-            "clusters": [{"name": "proxy", "cluster": {
-                "server": format!("https://{proxy}"),
-                "certificate-authority-data": STANDARD.encode(&material.ca),
-            }}],
-            "users": [{"name": "proxy", "user": {
-                "client-certificate-data": STANDARD.encode(&material.chain),
-                "client-key-data": STANDARD.encode(material.key.expose()),
-            }}],
-            "contexts": [{"name": "proxy", "context": {"cluster": "proxy", "user": "proxy"}}],
-        });
-        let file = Kubeconfig::from_yaml(&file.to_string())?;
+        let file = load(self.folder.path())?.proxy_kubeconfig(AGENT, proxy.port())?;
         let config = kube::Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await?;
         let api_server = ApiServer::connect(&config)?;
         let served = async {

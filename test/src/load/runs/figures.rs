@@ -6,8 +6,6 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use serde_json::json;
 use tokio::process::Command;
@@ -16,7 +14,6 @@ use tokio::time::{Instant, sleep};
 use super::Stage;
 use crate::chaos::proxy::{Climate, Proxy};
 use crate::installation::Servers;
-use crate::installation::realm::ARGOCD;
 use crate::load::latency::{Latencies, round};
 use crate::load::procfs;
 use crate::process::{Process, free_port};
@@ -95,19 +92,9 @@ fn cpu_seconds(processes: &[Process]) -> anyhow::Result<f64> {
 }
 
 fn kubeconfig(stage: &Stage, proxy: u16) -> anyhow::Result<PathBuf> {
-    let own = stage.control.client_certificate(AGENT)?;
-    let file = json!({
-        "apiVersion": "v1", "kind": "Config", "current-context": "proxy",
-        "clusters": [{"name": "proxy", "cluster": {
-            "server": format!("https://127.0.0.1:{proxy}"), "certificate-authority-data": STANDARD.encode(&own.ca),
-        }}],
-        "users": [{"name": "proxy", "user": {
-            "client-certificate-data": STANDARD.encode(&own.chain), "client-key-data": STANDARD.encode(own.key.expose()),
-        }}],
-        "contexts": [{"name": "proxy", "context": {"cluster": "proxy", "user": "proxy", "namespace": ARGOCD}}],
-    });
+    let file = stage.control.proxy_kubeconfig(AGENT, proxy)?;
     let path = stage.control.folder().join("proxy");
-    std::fs::write(&path, file.to_string())?;
+    std::fs::write(&path, serde_json::to_vec(&file)?)?;
     Ok(path)
 }
 

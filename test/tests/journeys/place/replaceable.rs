@@ -110,7 +110,7 @@ impl Place {
             Rendering::Cluster,
         )
         .await?;
-        let ProcessFleet { control, principal, argocd: near, argocd_address: argocd, clusters } = fleet;
+        let ProcessFleet { control, principal, argocd: near, argocd_address: argocd, clusters, .. } = fleet;
         let operator = Operator::of_process(&principal, &previous.binary, &control, root)?;
         let server = clusters[0].url.clone();
 
