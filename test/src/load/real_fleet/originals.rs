@@ -3,11 +3,12 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use anyhow::bail;
 use futures::StreamExt as _;
 use kube::Client;
+use kube::runtime::watcher::Event;
 use kube::runtime::{WatchStreamExt as _, watcher};
 use tiphys_kube::kinds;
 use tiphys_model::argocd::{Application, HealthStatus, OperationPhase};
@@ -45,6 +46,7 @@ impl Shown {
 pub(super) struct Originals {
     shown: Vec<watch::Sender<Shown>>,
     writes: AtomicU64,
+    is_listing: AtomicBool,
 }
 
 impl Originals {
@@ -52,12 +54,18 @@ impl Originals {
         Self {
             shown: (0..applications).map(|_| watch::Sender::default()).collect(),
             writes: AtomicU64::new(0),
+            is_listing: AtomicBool::new(true),
         }
     }
 
     /// Returns the number of changes that the watch has reported so far.
     pub(super) fn writes(&self) -> u64 {
         self.writes.load(Ordering::Relaxed)
+    }
+
+    /// Returns true while the watch lists all Applications, which in a large fleet keeps the API server busy for minutes.
+    pub(super) fn is_listing(&self) -> bool {
+        self.is_listing.load(Ordering::Relaxed)
     }
 
     /// Returns the number of Applications whose last comparison was with this revision.
@@ -78,10 +86,13 @@ impl Originals {
     /// Follows the Applications in all namespaces. It returns only with an error.
     pub(super) async fn follow(self: Arc<Self>, client: Client) -> anyhow::Result<()> {
         let events = watcher(kinds::api(&client, Kind::Application, None), watcher::Config::default());
-        let mut changes = pin!(events.default_backoff().applied_objects());
+        let mut changes = pin!(events.default_backoff());
         while let Some(change) = changes.next().await {
             match change {
-                Ok(application) => {
+                Ok(Event::Init) => self.is_listing.store(true, Ordering::Relaxed),
+                Ok(Event::InitDone) => self.is_listing.store(false, Ordering::Relaxed),
+                Ok(Event::Delete(_)) => {}
+                Ok(Event::Apply(application) | Event::InitApply(application)) => {
                     self.shown[number_of(&application)?].send_replace(Shown::of(&application));
                     self.writes.fetch_add(1, Ordering::Relaxed);
                 }

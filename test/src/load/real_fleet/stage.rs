@@ -214,7 +214,7 @@ impl<'a> Stage<'a> {
                 self.agents.connected() == self.plan.size.agents && self.agents.unacknowledged() == 0
             })
             .await;
-            if self.originals.writes() == writes {
+            if self.originals.writes() == writes && !self.originals.is_listing() {
                 return;
             }
         }
