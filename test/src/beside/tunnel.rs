@@ -5,12 +5,14 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, ensure};
 use futures::future::try_join_all;
 use http::{Request, Response};
+use http_body_util::BodyExt as _;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use tiphys_core::body::{self, Body};
 use tiphys_kube::client::api_server::ApiServer;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::report::Sample;
+use crate::installation::TIMEOUT;
 use crate::load::procfs;
 use crate::process::Process;
 
@@ -39,8 +41,12 @@ impl Tunnel {
         })
     }
 
+    /// Returns true if a small answer arrives whole. Its headers would prove little, because flow control does not hold them back.
     pub(super) async fn is_open(&self) -> bool {
-        self.get("/api/v1/namespaces/default/configmaps/manual-0").await.is_ok()
+        match self.get("/api/v1/namespaces/default/configmaps/manual-0").await {
+            Ok(response) => response.into_body().collect().await.is_ok(),
+            Err(_) => false,
+        }
     }
 
     /// Returns how much memory each client takes that asks for a large answer, and does not read it. Fails if those clients block
@@ -53,7 +59,8 @@ impl Tunnel {
         sleep(FILLING_TIME).await;
         let principal = own_megabytes(self.principal_pid)? - principal_before;
         let agent = own_megabytes(self.agent_pid)? - agent_before;
-        ensure!(self.is_open().await, "the stalled readers block another one");
+        let is_open = timeout(TIMEOUT, self.is_open()).await;
+        ensure!(is_open == Ok(true), "the stalled readers block another one");
         let readers = unread.len() as f64;
         Ok(vec![Sample::new("principal, MB", principal / readers), Sample::new("agent, MB", agent / readers)])
     }
