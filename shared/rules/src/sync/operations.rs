@@ -254,6 +254,8 @@ pub fn copy_running_operation(application: &mut Object, on_cluster: &Object, pen
 /// Returns the status that `application` at the control plane gets: that of `on_cluster`, but without undoing two edits of Argo
 /// CD's server that the cluster has not seen yet. The server removes the state of the last operation to start another, and sets
 /// the phase `Terminating` to stop the running one. Returns `None` if the cluster has no status.
+///
+/// The state of an operation that the cluster runs is never removed, because it shows why the requested one waits.
 pub fn merge_status(application: &Object, on_cluster: &Object) -> Option<PackedJson> {
     let has_unstarted_request = match requested(application) {
         Requested::WithoutId => true,
@@ -261,7 +263,7 @@ pub fn merge_status(application: &Object, on_cluster: &Object) -> Option<PackedJ
         Requested::Nothing | Requested::Running => false,
     };
     let mut merged = Object { status: on_cluster.status.clone(), ..Object::default() };
-    if has_unstarted_request && !has_state(application) {
+    if has_unstarted_request && !has_state(application) && !is_running(on_cluster) {
         remove_state(&mut merged);
     } else if has_phase(application, OperationPhase::Terminating)
         && has_phase(on_cluster, OperationPhase::Running)

@@ -189,6 +189,8 @@ fn state_change_by_argocd_server_is_kept() {
     assert_eq!(shown, Some(PackedJson::new(&json!({"sync": {"status": "Synced"}}))));
     let running = with_phase(&clicked, "Running");
     assert_eq!(merge_status(&clicked, &running), running.status);
+    let other = automated("2026-01-01T01:00:00Z");
+    assert_eq!(merge_status(&clicked, &other), other.status, "it shows why the request waits");
     // A click on Terminate.
     let stopped = replaced(terminate_operation(&running, None));
     assert_eq!(merge_status(&stopped, &running), stopped.status);
