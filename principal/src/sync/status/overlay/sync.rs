@@ -266,7 +266,7 @@ impl WaitingSync<'_> {
     fn may_be_starting(&self) -> bool {
         match self.facts.link {
             Link::Lost(_) => false,
-            Link::Connected { .. } => self.shown.is_none(),
+            Link::Connected { .. } => self.shown.is_none_or(is_on_cluster),
             Link::Uncertain | Link::NoAgent | Link::Unrouted(_) => true,
         }
     }
@@ -323,7 +323,8 @@ impl WaitingSync<'_> {
         match facts.outage() {
             Some(outage) if outage.grace == GraceState::Running && self.shown.is_none() => None,
             Some(outage) => Some(outage.cause.clone()),
-            None if facts.delivery.is_pending => {
+            // The pending message may be about something else.
+            None if facts.delivery.is_pending && !self.shown.is_some_and(is_on_cluster) => {
                 let known = self.shown.filter(|shown| is_unaccepted(shown));
                 Some(known.map_or(NOT_ACCEPTED, |shown| &shown.reason).to_owned())
             }
@@ -343,8 +344,7 @@ pub(super) fn gate_progressive_sync(
         return;
     }
     let Some(sync) = waiting::unstarted(stored) else { return };
-    let is_on_cluster = report.is_some_and(|report| has_taken(report.copy, sync.json()));
-    if is_on_cluster {
+    if report.is_some_and(|report| has_taken(report.copy, sync.json())) {
         return;
     }
     // The controller repeats a request that could not be sent only if the revisions change.
@@ -426,6 +426,11 @@ pub(super) fn take_report(
 
 fn is_unaccepted(queued: &QueuedSync) -> bool {
     queued.reason.starts_with(NOT_ACCEPTED)
+}
+
+/// Returns true if the agent has accepted a queued sync, so that only the cluster's controller keeps it waiting.
+fn is_on_cluster(queued: &QueuedSync) -> bool {
+    queued.reason == NOT_STARTED
 }
 
 /// Returns true if a plan begins to show that the agent has not accepted a sync. Only a report can tell why.

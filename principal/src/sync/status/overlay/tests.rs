@@ -457,6 +457,17 @@ fn queued_sync_names_the_running_sync_that_it_waits_for() {
 }
 
 #[test]
+fn deletion_spares_a_queued_sync_that_the_cluster_can_still_start() {
+    let mut stored = Stored::new(&synced()).with_sync(by_user());
+    stored.visit(&connected(), 1060);
+    assert!(stored.message().contains("controller has not started it"), "{}", stored.message());
+
+    stored.0.metadata.deletion_timestamp = Some(Time(at(1061)));
+    assert_eq!(stored.visit(&sending(), 1061).failure, None);
+    assert!(stored.has_request());
+}
+
+#[test]
 fn deletion_fails_a_sync_that_waits() {
     let mut in_grace_period = offline();
     if let Link::Lost(outage) = &mut in_grace_period.link {
