@@ -127,6 +127,8 @@ async fn ask(agent: &Agent, channel: &str, duration: Duration) {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     const CHANNEL: &str = "app|managed-resources|shop|1.8.3";
@@ -140,6 +142,15 @@ mod tests {
             Some(AttachedTree { key: KEY.to_owned(), bytes: Some(vec![1; bytes]) }),
         );
         trees
+    }
+
+    #[test]
+    fn refresh_of_a_hydrated_application_may_come_from_a_webhook() {
+        for (spec, expected) in [(json!({"source": {}}), true), (json!({"sourceHydrator": {}}), false)] {
+            let annotations = json!({annotation::REFRESH: "normal", annotation::HYDRATE: "normal"});
+            let application = json!({"metadata": {"name": "shop", "annotations": annotations}, "spec": spec});
+            assert_eq!(is_refreshed_by_user(&serde_json::from_value(application).unwrap()), expected);
+        }
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Connections between agents and principal over WebSocket and through proxies.
 
+mod early_dial;
 pub(crate) mod link;
 mod pings;
 mod proxies;
