@@ -13,7 +13,7 @@ unset ARGOCD_AGENT_PRINCIPAL_CONTEXT ARGOCD_AGENT_AGENT_CONTEXT
 # The nodes have neither Argo CD's chart nor the image under the name that kind would give it.
 helm() {
   case $2 in
-    argocd) command helm "$1" "$2" "$scratch/argo-cd" "${@:6}" ;;
+    argocd) command helm "$1" "$2" "$scratch/argo-cd" "${@:8}" ;;
     *) command helm "$@" --set "image.repository=$image" ;;
   esac
 }
