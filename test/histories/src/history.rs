@@ -98,6 +98,8 @@ pub struct SyncResult {
     pub phase: String,
     /// The time as Argo CD writes it. All processes share one clock, so these texts have the order of their times.
     pub finished_at: String,
+    /// The ID of a sync that was requested at the control plane.
+    pub id: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

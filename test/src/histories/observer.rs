@@ -18,6 +18,7 @@ use tiphys_histories::intent::HookFault;
 use tiphys_histories::step::{Cluster, Target, named};
 use tiphys_kube::client::is_not_found;
 use tiphys_model::argocd::annotation;
+use tiphys_rules::sync::operations;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -118,7 +119,8 @@ async fn watch_results(control: Client, recorders: Arc<Recorders>) -> anyhow::Re
         else {
             continue;
         };
-        let result = SyncResult { phase: phase.to_owned(), finished_at: finished_at.to_owned() };
+        let id = operations::id_of(&state["operation"]).map(str::to_owned);
+        let result = SyncResult { phase: phase.to_owned(), finished_at: finished_at.to_owned(), id };
         if known.insert(object.uid(), result.clone()).as_ref() != Some(&result) {
             let (recorder, target) = find_application(&recorders, &object.name_any())?;
             recorder.observe(target, Fact::ResultShown(result));

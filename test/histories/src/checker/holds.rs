@@ -136,9 +136,10 @@ fn check_dependency(timeline: &Timeline<'_>, deployment: &Deployment, verdict: &
         return;
     }
     // Commits are ordered only on a branch that both follow, or have followed while the dependent existed.
-    let created = timeline.states(target).next().map_or(at, |(first, _)| first);
-    // The agent has let it in a moment before its workload was seen.
-    let created = created.saturating_sub(WATCH_LAG);
+    let first_run = timeline.states(target).next().map_or(at, |(first, _)| first);
+    let first_sync = timeline.last_sync(target, first_run).map_or(first_run, |(arrived, _)| arrived);
+    // The agent has let it in a moment before its first sync was seen.
+    let created = first_sync.saturating_sub(WATCH_LAG);
     let was_followed = |time| timeline.intent(time).db_revision.is_none();
     let settled = timeline.outages_and_pauses(target.cluster).settled_before(at);
     let has_same_branch = was_followed(created) || was_followed(settled.max(created));

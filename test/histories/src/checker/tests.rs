@@ -61,9 +61,11 @@ fn fact(text: &str) -> Fact {
         ["refresh"] => Fact::RefreshArrived,
         ["refreshed"] => Fact::RefreshDone,
         ["hangs"] => Fact::HookHangs,
-        ["shows", time] => {
-            Fact::ResultShown(SyncResult { phase: "Failed".to_owned(), finished_at: time.to_owned() })
-        }
+        ["shows", time, ref id @ ..] => Fact::ResultShown(SyncResult {
+            phase: "Failed".to_owned(),
+            finished_at: time.to_owned(),
+            id: id.first().map(|&id| id.to_owned()),
+        }),
         ["claim"] => Fact::ClaimCreated,
         ["unclaim"] => Fact::ClaimDeleted,
         [kind @ ("manual" | "automated"), commit] => {
@@ -391,6 +393,13 @@ fn pinned_dependency_holds_only_older_dependents() {
     };
     case.breaks("50 edge-1/web runs 2", PassedDependency);
     case.keeps("12 add-cluster edge-3; 13 edge-3/db runs 1; 15 edge-3/web runs 2");
+
+    let common =
+        "5 commit break-db by poll; 10 pin-db =1; 12 add-cluster edge-3; 13 edge-3/db runs 1; 20 unpin-db;
+        30 edge-3/web runs 2";
+    let unpinned = Case { common, ..case };
+    unpinned.keeps("19 edge-3/web automated 2");
+    unpinned.breaks("29 edge-3/web automated 2", PassedDependency);
 }
 
 #[test]
@@ -589,6 +598,16 @@ fn status_must_have_been_true_a_moment_ago() {
     case.breaks("10 edge-1/web fails 1", FalseStatus);
     case.needs("10 edge-1/web fails 1; 8 cut-link edge-1 for 50s", LastKnownStatus);
     case.breaks("10 edge-1/web fails 1; 8 slow-link edge-1 for 50s", FalseStatus);
+}
+
+#[test]
+fn result_may_be_earlier_only_for_the_same_sync() {
+    let case =
+        Case { promise: Promise::Truth, features: "automated", common: "50 edge-1/web shows 10:05 one" };
+    case.keeps("60 edge-1/web shows 10:06 two");
+    case.keeps("60 edge-1/web shows 10:04 one");
+    case.breaks("60 edge-1/web shows 10:04 two", ResultWentBack);
+    case.breaks("60 edge-1/web shows 10:06; 70 edge-1/web shows 10:04", ResultWentBack);
 }
 
 #[test]

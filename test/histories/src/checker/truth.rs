@@ -49,13 +49,15 @@ pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
     }
 }
 
-/// The result of a sync stays until there is a newer one.
+/// The result of a sync stays until a newer sync has one. The cluster's result may replace the principal's failure of the same
+/// sync, which only says that the cluster has not confirmed it.
 fn check_results(timeline: &Timeline<'_>, target: Target, verdict: &mut Verdict) {
     let mut newest: Option<&SyncResult> = None;
     for (at, fact) in timeline.facts(target) {
         let Fact::ResultShown(shown) = fact else { continue };
+        let is_same_sync = |other: &SyncResult| shown.id.is_some() && shown.id == other.id;
         match newest {
-            Some(newer) if shown.finished_at < newer.finished_at => {
+            Some(newer) if shown.finished_at < newer.finished_at && !is_same_sync(newer) => {
                 let detail = format!(
                     "showed the result {} of {} again, after {} of {}",
                     shown.phase, shown.finished_at, newer.phase, newer.finished_at
