@@ -71,7 +71,7 @@ fi
 add "$(command -v redis-server)"
 pack redis 'ENTRYPOINT ["redis-server"]'
 
-add "$(command -v argocd)" "$(command -v git)" "$(git --exec-path)/git-daemon"
+add "$(command -v argocd)" "$(command -v git)" "$(git --exec-path)/git-daemon" hack/argocd-scripts/*
 if [ -n "${NIGHTLY_IMAGES:-}" ]; then
   add "$(command -v helm)" "$(git --exec-path)"/git-{remote-http,http-backend}
   other_names=("localhost/mirror/argocd:v"{"$ARGOCD_VERSION","${ARGOCD_VERSION%.*}.$((${ARGOCD_VERSION##*.} + 1))"})

@@ -4,7 +4,8 @@
 #   source hack/tools.sh          in the other scripts
 #   hack/tools.sh helm version    runs one command
 #
-# Needs micromamba. Every version is pinned, so no release of a peer changes the result of a test.
+# Needs micromamba. Every version is pinned, so no release of a peer changes the result of a test. ARGOCD_VERSION selects another
+# package of Argo CD, and ARGOCD names a program of any version to use in its place.
 
 tools=(
   kubernetes-{server,node,client}"=1.34.3" coredns=1.8.4 kubernetes-helm=4.2.0 kustomize=5.8.1 redis-server=8.8.0
@@ -12,6 +13,10 @@ tools=(
 )
 export ARGOCD_VERSION=${ARGOCD_VERSION:-3.4.3}
 export TIPHYS_CACHE=${TIPHYS_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tiphys}
+
+put_first() { # FOLDER
+  [[ :$PATH: == *":$1:"* ]] || export PATH=$1:$PATH
+}
 
 provide() { # PACKAGE...
   local prefix
@@ -32,9 +37,24 @@ provide() { # PACKAGE...
       }
     ) 9>"$prefix.lock" || exit
   fi
-  [[ :$PATH: == *":$prefix/bin:"* ]] || export PATH=$prefix/bin:$PATH
+  put_first "$prefix/bin"
+}
+
+use_argocd() { # PROGRAM
+  local folder
+  if [ ! -f "$1" ] || [ ! -x "$1" ]; then
+    echo "tools.sh: ARGOCD has to be the path of Argo CD's program, but is $1" >&2
+    exit 1
+  fi
+  ARGOCD=$(realpath "$1")
+  ARGOCD_VERSION=$(ARGOCD_BINARY_NAME=argocd "$ARGOCD" version --client --short | grep -oP ' v\K\d+\.\d+\.\d+') || exit
+  folder=$TIPHYS_CACHE/argocd-$(sha256sum <<<"$ARGOCD" | cut -c1-12)
+  mkdir -p "$folder"
+  [ -L "$folder/argocd" ] || ln --symbolic --force "$ARGOCD" "$folder/argocd"
+  put_first "$folder"
 }
 
 provide "${tools[@]}"
-provide "argocd-cli=$ARGOCD_VERSION"
+if [ -n "${ARGOCD:-}" ]; then use_argocd "$ARGOCD"; else provide "argocd-cli=$ARGOCD_VERSION"; fi
+put_first "$(realpath "$(dirname "${BASH_SOURCE[0]}")")/argocd-scripts"
 [ "${BASH_SOURCE[0]}" != "$0" ] || exec "$@"

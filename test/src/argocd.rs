@@ -6,6 +6,7 @@ use std::fs::{File, create_dir_all};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use anyhow::Context as _;
 use tokio::process::Command;
 
 pub use self::settings::{TLS_CERTS, default_project, project, settings};
@@ -24,6 +25,13 @@ pub fn command(address: &str, home: &Path, line: &str) -> Command {
     argocd.args(["--plaintext", "--server", address]).args(line.split(' ')).env("HOME", home);
     argocd.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
     argocd
+}
+
+fn has_option(component: &str, option: &str) -> anyhow::Result<bool> {
+    let help =
+        std::process::Command::new("argocd").env("ARGOCD_BINARY_NAME", component).arg("--help").output();
+    let help = help.context("cannot run argocd; hack/tools.sh provides it")?;
+    Ok(String::from_utf8_lossy(&help.stdout).contains(option))
 }
 
 /// Starts components for one API server. The processes end when this is dropped.
@@ -69,17 +77,18 @@ impl ArgoCd {
     /// Returns the address of a repo-server.
     pub fn repo_server(&mut self, redis: &str) -> anyhow::Result<String> {
         let port = free_port()?;
-        self.start(
-            "argocd-repo-server",
-            &[
-                "--address=127.0.0.1",
-                &format!("--port={port}"),
-                "--disable-tls",
-                "--metrics-address=127.0.0.1",
-                &format!("--metrics-port={}", free_port()?),
-                &format!("--redis={redis}"),
-            ],
-        )?;
+        let addresses = [
+            format!("--port={port}"),
+            format!("--metrics-port={}", free_port()?),
+            format!("--redis={redis}"),
+        ];
+        let mut arguments = vec!["--address=127.0.0.1", "--metrics-address=127.0.0.1", "--disable-tls"];
+        arguments.extend(addresses.iter().map(String::as_str));
+        // From Argo CD 3.5 on, the default of this option excludes `--disable-tls`.
+        if has_option("argocd-repo-server", "--client-ca-path")? {
+            arguments.push("--client-ca-path=");
+        }
+        self.start("argocd-repo-server", &arguments)?;
         Ok(format!("127.0.0.1:{port}"))
     }
 
