@@ -457,7 +457,7 @@ fn queued_sync_names_the_running_sync_that_it_waits_for() {
 }
 
 #[test]
-fn deletion_spares_a_queued_sync_that_the_cluster_can_still_start() {
+fn deletion_spares_a_sync_that_the_cluster_has() {
     let mut stored = Stored::new(&synced()).with_sync(by_user());
     stored.visit(&connected(), 1060);
     assert!(stored.message().contains("controller has not started it"), "{}", stored.message());
