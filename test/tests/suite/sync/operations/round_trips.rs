@@ -2,7 +2,7 @@
 
 use futures::StreamExt as _;
 use kube::ResourceExt as _;
-use serde_json::json;
+use serde_json::{Value, json};
 use tiphys_agent::fleet::sessions::{Error, Grpc, Link, OpenStream};
 use tiphys_model::argocd::AGENT_ERROR;
 use tiphys_model::argocd::annotation::REFRESH;
@@ -21,11 +21,9 @@ use crate::harness::fleet::{Fleet, merge};
 use crate::harness::raw_agent::Raw;
 
 /// Requests a sync of a new Application that the agent has acknowledged, and returns the kind of the next event about that.
-async fn first_event_of_sync(fleet: &Fleet, agent: &mut Raw, name: &str) -> EventKind {
+async fn first_event_of_sync(fleet: &Fleet, agent: &mut Raw, name: &str, conditions: &[Value]) -> EventKind {
     fleet.create("edge", name).await;
     agent.receive(|sent| sent.name() == name).await;
-    let conditions =
-        if name == "refused" { json!([{"type": AGENT_ERROR, "message": "no"}]) } else { json!([]) };
     let request = json!({"operation": {"sync": {}}, "status": {"conditions": conditions}});
     merge(&fleet.at_control(Kind::Application, "edge"), name, request).await;
     agent.hear(|event| matches!(&event.payload, Payload::Object(sent) if sent.name() == name)).await.kind
@@ -36,7 +34,7 @@ async fn sync_waits_for_the_spec_only_if_the_cluster_may_lack_it() {
     let mut fleet = Fleet::embedded(&["edge"]).await;
     fleet.kill_agent("edge");
     let mut agent = Raw::connect(&fleet, "edge").await;
-    assert_eq!(first_event_of_sync(&fleet, &mut agent, "early").await, EventKind::SpecUpdate);
+    assert_eq!(first_event_of_sync(&fleet, &mut agent, "early", &[]).await, EventKind::SpecUpdate);
 
     let empty = Tree::default();
     let mut reports = vec![exchange::summary(Scope::Spec, &empty)];
@@ -47,8 +45,9 @@ async fn sync_waits_for_the_spec_only_if_the_cluster_may_lack_it() {
         agent.say(&event).await;
         agent.hear_ack(&event.id).await;
     }
-    assert_eq!(first_event_of_sync(&fleet, &mut agent, "late").await, EventKind::SetOperation);
-    assert_eq!(first_event_of_sync(&fleet, &mut agent, "refused").await, EventKind::SpecUpdate);
+    assert_eq!(first_event_of_sync(&fleet, &mut agent, "late", &[]).await, EventKind::SetOperation);
+    let refusal = [json!({"type": AGENT_ERROR, "message": "no"})];
+    assert_eq!(first_event_of_sync(&fleet, &mut agent, "refused", &refusal).await, EventKind::SpecUpdate);
 }
 
 /// Loses the principal's acknowledgements once `is_lossy` is cancelled.
