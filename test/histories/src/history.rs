@@ -100,6 +100,8 @@ pub struct SyncResult {
     pub finished_at: String,
     /// The ID of a sync that was requested at the control plane.
     pub id: Option<String>,
+    /// True for the principal's failure of a sync that the cluster has not confirmed.
+    pub is_unconfirmed: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -28,6 +28,8 @@ use super::pods;
 use super::recorder::{Recorder, Recorders};
 use crate::objects::{resource, workloads};
 
+const UNCONFIRMED: &str = "the cluster has not confirmed this sync";
+
 /// The time between two runs of `tiphys apps`.
 const LIST_INTERVAL: Duration = Duration::from_secs(6);
 
@@ -120,7 +122,10 @@ async fn watch_results(control: Client, recorders: Arc<Recorders>) -> anyhow::Re
             continue;
         };
         let id = operations::id_of(&state["operation"]).map(str::to_owned);
-        let result = SyncResult { phase: phase.to_owned(), finished_at: finished_at.to_owned(), id };
+        let is_unconfirmed =
+            state["message"].as_str().is_some_and(|message| message.starts_with(UNCONFIRMED));
+        let result =
+            SyncResult { phase: phase.to_owned(), finished_at: finished_at.to_owned(), id, is_unconfirmed };
         if known.insert(object.uid(), result.clone()).as_ref() != Some(&result) {
             let (recorder, target) = find_application(&recorders, &object.name_any())?;
             recorder.observe(target, Fact::ResultShown(result));

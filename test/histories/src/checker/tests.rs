@@ -61,10 +61,11 @@ fn fact(text: &str) -> Fact {
         ["refresh"] => Fact::RefreshArrived,
         ["refreshed"] => Fact::RefreshDone,
         ["hangs"] => Fact::HookHangs,
-        ["shows", time, ref id @ ..] => Fact::ResultShown(SyncResult {
+        [verb @ ("shows" | "doubts"), time, ref id @ ..] => Fact::ResultShown(SyncResult {
             phase: "Failed".to_owned(),
             finished_at: time.to_owned(),
             id: id.first().map(|&id| id.to_owned()),
+            is_unconfirmed: verb == "doubts",
         }),
         ["claim"] => Fact::ClaimCreated,
         ["unclaim"] => Fact::ClaimDeleted,
@@ -601,12 +602,14 @@ fn status_must_have_been_true_a_moment_ago() {
 }
 
 #[test]
-fn result_may_be_earlier_only_for_the_same_sync() {
+fn result_may_be_earlier_only_if_it_confirms_a_sync() {
     let case =
-        Case { promise: Promise::Truth, features: "automated", common: "50 edge-1/web shows 10:05 one" };
+        Case { promise: Promise::Truth, features: "automated", common: "50 edge-1/web doubts 10:05 one" };
     case.keeps("60 edge-1/web shows 10:06 two");
     case.keeps("60 edge-1/web shows 10:04 one");
     case.breaks("60 edge-1/web shows 10:04 two", ResultWentBack);
+    case.breaks("60 edge-1/web doubts 10:04 one", ResultWentBack);
+    case.breaks("60 edge-1/web shows 10:04 one; 70 edge-1/web shows 10:03 one", ResultWentBack);
     case.breaks("60 edge-1/web shows 10:06; 70 edge-1/web shows 10:04", ResultWentBack);
 }
 

@@ -55,9 +55,10 @@ fn check_results(timeline: &Timeline<'_>, target: Target, verdict: &mut Verdict)
     let mut newest: Option<&SyncResult> = None;
     for (at, fact) in timeline.facts(target) {
         let Fact::ResultShown(shown) = fact else { continue };
-        let is_same_sync = |other: &SyncResult| shown.id.is_some() && shown.id == other.id;
+        let confirms =
+            |other: &SyncResult| other.is_unconfirmed && !shown.is_unconfirmed && shown.id == other.id;
         match newest {
-            Some(newer) if shown.finished_at < newer.finished_at && !is_same_sync(newer) => {
+            Some(newer) if shown.finished_at < newer.finished_at && !confirms(newer) => {
                 let detail = format!(
                     "showed the result {} of {} again, after {} of {}",
                     shown.phase, shown.finished_at, newer.phase, newer.finished_at
