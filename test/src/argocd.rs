@@ -5,8 +5,9 @@ mod settings;
 use std::fs::{File, create_dir_all};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::OnceLock;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use tokio::process::Command;
 
 pub use self::settings::{TLS_CERTS, default_project, project, settings};
@@ -27,11 +28,21 @@ pub fn command(address: &str, home: &Path, line: &str) -> Command {
     argocd
 }
 
-fn has_option(component: &str, option: &str) -> anyhow::Result<bool> {
-    let help =
-        std::process::Command::new("argocd").env("ARGOCD_BINARY_NAME", component).arg("--help").output();
-    let help = help.context("cannot run argocd; hack/tools.sh provides it")?;
-    Ok(String::from_utf8_lossy(&help.stdout).contains(option))
+/// Returns true from Argo CD 3.5 on, where the default of this option excludes `--disable-tls`.
+fn has_client_ca_option() -> anyhow::Result<bool> {
+    static ANSWER: OnceLock<bool> = OnceLock::new();
+    if let Some(&answer) = ANSWER.get() {
+        return Ok(answer);
+    }
+    let mut repo_server = std::process::Command::new("argocd");
+    repo_server.env("ARGOCD_BINARY_NAME", "argocd-repo-server").arg("--help");
+    let help = repo_server.output().context("cannot run argocd; hack/tools.sh provides it")?;
+    ensure!(
+        help.status.success(),
+        "argocd-repo-server --help failed: {}",
+        String::from_utf8_lossy(&help.stderr)
+    );
+    Ok(*ANSWER.get_or_init(|| String::from_utf8_lossy(&help.stdout).contains("--client-ca-path")))
 }
 
 /// Starts components for one API server. The processes end when this is dropped.
@@ -84,8 +95,7 @@ impl ArgoCd {
         ];
         let mut arguments = vec!["--address=127.0.0.1", "--metrics-address=127.0.0.1", "--disable-tls"];
         arguments.extend(addresses.iter().map(String::as_str));
-        // From Argo CD 3.5 on, the default of this option excludes `--disable-tls`.
-        if has_option("argocd-repo-server", "--client-ca-path")? {
+        if has_client_ca_option()? {
             arguments.push("--client-ca-path=");
         }
         self.start("argocd-repo-server", &arguments)?;
