@@ -1,7 +1,7 @@
 //! Derives from two statuses the Events that Argo CD has recorded on the cluster, where its UI does not look. Pure.
 
 use tiphys_model::Object;
-use tiphys_model::argocd::{Application, HealthStatus, OperationPhase, OperationTimes};
+use tiphys_model::argocd::{Application, HealthStatus, OperationPhase, OperationTimes, SyncStatus};
 use tiphys_rules::pinning::short;
 
 use crate::metrics::LastSync;
@@ -11,15 +11,21 @@ use crate::metrics::LastSync;
 pub(super) struct Before {
     pub(super) last_sync: LastSync,
     operation: OperationTimes,
-    /// It is `None` during an outage, whose end is no change of the health.
+    /// This and `health` are `None` during an outage, whose end is no change on the cluster.
+    sync: Option<SyncStatus>,
     health: Option<HealthStatus>,
 }
 
 impl Before {
     pub(super) fn of(application: &Object) -> Self {
         let overview = Application::of(application).overview();
-        let health = if overview.outage().is_some() { None } else { overview.health.clone() };
-        Self { last_sync: LastSync::of(application), operation: overview.last_operation.clone(), health }
+        let is_known = overview.outage().is_none();
+        Self {
+            last_sync: LastSync::of(application),
+            operation: overview.last_operation.clone(),
+            sync: overview.sync.clone().filter(|_| is_known),
+            health: overview.health.clone().filter(|_| is_known),
+        }
     }
 
     /// Returns the reason and the note of each routine Event for a status that has been `written`. `ended` is the phase of the sync
@@ -53,6 +59,11 @@ impl Before {
                 steps.push(("OperationCompleted", format!("{what} operation to {revisions} succeeded")));
             }
         }
+        if let (Some(old), Some(new), None) = (&self.sync, &overview.sync, overview.outage())
+            && old != new
+        {
+            steps.push(("ResourceUpdated", format!("Updated sync status: {old} -> {new}")));
+        }
         if let (Some(old), Some(new), None) = (&self.health, &overview.health, overview.outage())
             && old != new
         {
@@ -68,22 +79,31 @@ mod tests {
 
     use super::*;
 
-    fn application(health: &str, second: u8, is_automated: bool) -> Object {
+    fn application(sync: &str, health: &str, second: u8, is_automated: bool) -> Object {
         let operation = json!({"sync": {"revision": "a1"}, "initiatedBy": {"automated": is_automated}});
         let state = json!({"startedAt": format!("2026-01-01T00:00:0{second}Z"), "operation": operation});
-        let status = json!({"health": {"status": health}, "operationState": state});
+        let status = json!({"sync": {"status": sync}, "health": {"status": health}, "operationState": state});
         serde_json::from_value(json!({"metadata": {}, "status": status})).unwrap()
     }
 
     #[test]
     fn only_what_is_new_becomes_an_event() {
-        let before = Before::of(&application("Healthy", 1, true));
+        let before = Before::of(&application("Synced", "Healthy", 1, true));
         let succeeded = Some(OperationPhase::Succeeded);
         for (written, ended, expected) in [
-            (application("Healthy", 1, true), None, vec![]),
-            (application("Healthy", 2, true), None, vec!["Initiated automated sync to 'a1'"]),
-            (application("Healthy", 2, false), succeeded, vec!["Sync operation to a1 succeeded"]),
-            (application("Degraded", 1, true), None, vec!["Updated health status: Healthy -> Degraded"]),
+            (application("Synced", "Healthy", 1, true), None, vec![]),
+            (application("Synced", "Healthy", 2, true), None, vec!["Initiated automated sync to 'a1'"]),
+            (application("Synced", "Healthy", 2, false), succeeded, vec!["Sync operation to a1 succeeded"]),
+            (
+                application("Synced", "Degraded", 1, true),
+                None,
+                vec!["Updated health status: Healthy -> Degraded"],
+            ),
+            (
+                application("OutOfSync", "Healthy", 1, true),
+                None,
+                vec!["Updated sync status: Synced -> OutOfSync"],
+            ),
         ] {
             let steps = before.steps_to(&written, ended.as_ref());
             assert_eq!(Vec::from_iter(steps.iter().map(|(_, note)| note.as_str())), expected);
