@@ -106,7 +106,7 @@ impl SyncTopic {
                     ..Deletion::keeping_workload(object.origin_uid())
                 };
                 let accept = |mirror: &mut Mirror, key, deletion| mirror.accept_deletion(&key, deletion);
-                self.accept_deletion(kind, object, deletion, accept).await
+                self.accept_deletion(kind, object, deletion, &BTreeMap::new(), accept).await
             }
             _ => self.handle_list_resync(event),
         }
@@ -174,7 +174,9 @@ impl SyncTopic {
             };
             // This is the newest original of this name, so copies of earlier ones must go, too.
             let accept = |mirror: &mut Mirror, key, deletion| mirror.accept(key, Desired::Absent(deletion));
-            return self.accept_deletion(kind, incoming, deletion, accept).await;
+            return self
+                .accept_deletion(kind, incoming, deletion, &annotations::requests(incoming), accept)
+                .await;
         }
         if let Some(reason) = outdated {
             // The principal learns from the status which spec the cluster has.
@@ -405,12 +407,13 @@ impl SyncTopic {
 
     /// Deletes a copy, and reports it as absent if it is gone. `accept` records the deletion in the mirror. A namespace that is
     /// not allowed is refused. Any other failure asks the principal to retry, because only a written deletion may be
-    /// acknowledged.
+    /// acknowledged. A copy whose deletion is under way gets the user's `requests`, such as a refresh.
     pub(super) async fn accept_deletion(
         &self,
         kind: Kind,
         incoming: &Object,
         deletion: Deletion,
+        requests: &BTreeMap<&str, &str>,
         accept: impl FnOnce(&mut Mirror, ResourceKey, Deletion),
     ) -> Outcome {
         let key = match self.key(kind, incoming) {
@@ -419,8 +422,14 @@ impl SyncTopic {
         };
         let source_uid = deletion.uid.clone();
         let accept = |mirror: &mut Mirror| accept(mirror, key.clone(), deletion);
-        if let Err(error) = self.write(&key, accept, &BTreeMap::new(), &Watermark::default()).await {
+        let watermark = Watermark::default();
+        if let Err(error) = self.write(&key, accept, requests, &watermark).await {
             return Outcome::Retry(error.to_string());
+        }
+        if !requests.is_empty()
+            && let Err(outcome) = watermark.wait(self.outbound.reconciler.stores.of(kind), &key).await
+        {
+            return outcome;
         }
         match self.report_if_absent(&key, source_uid).await {
             Ok(()) => Outcome::Done,

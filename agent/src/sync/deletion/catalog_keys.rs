@@ -1,6 +1,7 @@
 //! Checks events about fleet maps, the ConfigMaps with the catalog's fleet-wide keys. The checks need the copy on this cluster,
 //! which only the agent knows.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 
@@ -102,7 +103,7 @@ impl SyncTopic {
     async fn refuse_export(&self, kind: Kind, incoming: &Object) -> Outcome {
         let deletion = Deletion { released: true, ..Deletion::keeping_workload(incoming.origin_uid()) };
         let accept = |mirror: &mut Mirror, key, deletion| mirror.accept(key, Desired::Absent(deletion));
-        match self.accept_deletion(kind, incoming, deletion, accept).await {
+        match self.accept_deletion(kind, incoming, deletion, &BTreeMap::new(), accept).await {
             Outcome::Done => Outcome::Refused(NO_ROOM.to_owned()),
             failed @ (Outcome::Refused(_) | Outcome::Retry(_)) => failed,
         }

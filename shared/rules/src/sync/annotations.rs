@@ -133,7 +133,8 @@ pub fn later_approval<'a>(old: Option<&Object>, new: &'a Object) -> Option<&'a s
 }
 
 /// Adds request annotations, such as that for a refresh, to the object that `decision` creates or updates. If the decision is
-/// to write nothing, it becomes an update that adds the missing requests to `existing`, unless that is being deleted.
+/// to write nothing, it becomes an update that adds the missing requests to `existing`. That may be being deleted: a refresh is how
+/// Argo CD learns of a corrected delete hook.
 pub fn add_requests(
     decision: Decision,
     existing: Option<&Object>,
@@ -150,7 +151,7 @@ pub fn add_requests(
     match (decision, existing) {
         (Decision::Create(object), _) => Decision::Create(with_requests(object)),
         (Decision::Replace(object), _) => Decision::Replace(with_requests(object)),
-        (Decision::Nothing, Some(existing)) if !existing.is_deleting() && lacks_request(existing) => {
+        (Decision::Nothing, Some(existing)) if lacks_request(existing) => {
             Decision::Replace(with_requests(Box::new(existing.clone())))
         }
         (decision, _) => decision,

@@ -8,6 +8,7 @@ use kube::core::DynamicObject;
 use serde_json::json;
 use tiphys_admin::held_deletion::Reason;
 use tiphys_model::Kind;
+use tiphys_model::argocd::annotation::REFRESH;
 
 use super::argocd::{CASCADE, HOOKS, confirm_deletion, delete_application};
 use super::stage::{AGENT, Stage, application_with};
@@ -125,6 +126,24 @@ async fn deletion_waits_for_confirmation_if_required() {
     confirm_deletion(&stage.originals(), "cascade").await;
     Fleet::until_gone(&stage.originals(), "cascade").await;
     assert_eq!(stage.controller.deleted_workloads(), ["cascade"]);
+}
+
+/// Argo CD needs a refresh to see a commit that corrects a failing delete hook.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refresh_reaches_a_copy_that_is_being_deleted() {
+    let stage = Stage::managed().await;
+    require_confirmation(&stage).await;
+    delete_application(&stage.originals(), "cascade", Some(CASCADE)).await;
+    Fleet::until_is(&stage.copies(), "cascade", "its deletion", is_deleting).await;
+    let has_refresh = |application: &DynamicObject| application.annotations().contains_key(REFRESH);
+
+    merge(&stage.originals(), "cascade", json!({"metadata": {"annotations": {REFRESH: "normal"}}})).await;
+    Fleet::until_is(&stage.copies(), "cascade", "the refresh", has_refresh).await;
+    stage.fleet.until_quiet().await;
+    assert!(has_refresh(&stage.originals().get("cascade").await.unwrap()));
+
+    merge(&stage.copies(), "cascade", json!({"metadata": {"annotations": {REFRESH: null}}})).await;
+    Fleet::until_is(&stage.originals(), "cascade", "the end of the refresh", |it| !has_refresh(it)).await;
 }
 
 /// Argo CD compares the time of the confirmation with the time at which the copy's deletion began.
