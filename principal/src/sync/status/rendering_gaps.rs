@@ -157,7 +157,8 @@ impl Cluster<'_> {
         let words = error.split(|letter: char| letter.is_whitespace() || "\"'`\\,".contains(letter));
         let words: BTreeSet<&str> = words.map(|word| word.trim_end_matches([':', '.'])).collect();
         // For an alias that no Secret explains, Argo CD has Helm add a repository with that name and no URL.
-        let added = error.split_once("helm repo add ").and_then(|(_, rest)| rest.split_whitespace().next());
+        let arguments = error.split_once("helm repo add ").map_or("", |(_, rest)| rest);
+        let added = arguments.split_whitespace().find(|argument| !argument.starts_with("--"));
         let mut found = Vec::new();
         for word in words {
             let alias = word.strip_prefix('@').or_else(|| word.strip_prefix("alias:"));

@@ -80,6 +80,10 @@ fn dependency_of_a_chart_is_found_by_the_error() {
             "Secret charts",
         ),
         (
+            "`helm repo add --pass-credentials own ` failed: could not find protocol handler for: ",
+            "Secret charts",
+        ),
+        (
             "`helm dependency build` failed: could not download oci://registry.example.com/a/b: 401",
             "template images",
         ),
