@@ -133,8 +133,8 @@ pub fn later_approval<'a>(old: Option<&Object>, new: &'a Object) -> Option<&'a s
 }
 
 /// Adds request annotations, such as that for a refresh, to the object that `decision` creates or updates. If the decision is
-/// to write nothing, it becomes an update that adds the missing requests to `existing`. That may be being deleted: a refresh is how
-/// Argo CD learns of a corrected delete hook.
+/// to write nothing, it becomes an update that adds the missing requests to `existing`. An Application that is being deleted gets
+/// them, too, because Argo CD learns of a corrected delete hook by a refresh.
 pub fn add_requests(
     decision: Decision,
     existing: Option<&Object>,

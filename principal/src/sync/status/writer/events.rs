@@ -19,12 +19,15 @@ pub(super) struct Before {
 impl Before {
     pub(super) fn of(application: &Object) -> Self {
         let overview = Application::of(application).overview();
-        let is_known = overview.outage().is_none();
+        let (sync, health) = match overview.outage() {
+            Some(_) => (None, None),
+            None => (overview.sync.clone(), overview.health.clone()),
+        };
         Self {
             last_sync: LastSync::of(application),
             operation: overview.last_operation.clone(),
-            sync: overview.sync.clone().filter(|_| is_known),
-            health: overview.health.clone().filter(|_| is_known),
+            sync,
+            health,
         }
     }
 
