@@ -275,7 +275,7 @@ fn summarise(name: &str, members: &[&Match]) -> ApplicationGroup {
 /// revisions with which it was compared, so those only count if it has never been synced.
 fn running_revisions(application: &Object) -> Vec<&str> {
     match &overview(application).deployed {
-        Some(deployed) if !overview(application).runs_revisions => {
+        Some(deployed) if !overview(application).runs_revisions() => {
             deployed.revision.split(',').filter(|revision| !revision.is_empty()).collect()
         }
         Some(_) | None => revisions(application).iter().map(String::as_str).collect(),

@@ -25,8 +25,8 @@ pub(super) const PROGRESS_DEADLINE: SignedDuration = SignedDuration::from_mins(1
 pub struct Overview {
     /// The sync status that users see. Like the health and the conditions, it includes the principal's overlay.
     pub sync: Option<SyncStatus>,
-    /// True if the cluster has last reported `Synced`, so that it runs the `revisions`.
-    pub runs_revisions: bool,
+    /// The sync status that the cluster has last reported.
+    pub reported_sync: Option<SyncStatus>,
     pub health: Option<HealthStatus>,
     /// When the health has last changed.
     pub health_since: Option<Timestamp>,
@@ -76,6 +76,11 @@ struct Fields<'a> {
 }
 
 impl Overview {
+    /// Returns true if the cluster has last reported `Synced`, so that it runs the `revisions`.
+    pub fn runs_revisions(&self) -> bool {
+        self.reported_sync == Some(SyncStatus::Synced)
+    }
+
     /// Reads a stored status. The facts about the cluster come from its report alone.
     pub(super) fn read(status: &PackedJson) -> Self {
         let shown = Self::of_text(&status.text());
@@ -91,9 +96,9 @@ impl Overview {
         let report = reported.0.map(|report| Self::of_text(&report.text())).unwrap_or_default();
         // A sync that has failed at the control plane has changed nothing, so it does not matter to a cluster that is in sync.
         let local_failure =
-            if overlay.sync.is_some() && !report.runs_revisions { shown.failed_sync } else { None };
+            if overlay.sync.is_some() && !report.runs_revisions() { shown.failed_sync } else { None };
         Self {
-            runs_revisions: report.runs_revisions,
+            reported_sync: report.reported_sync,
             revisions: report.revisions,
             deployed: report.deployed,
             failed_sync: local_failure.or(report.failed_sync),
@@ -123,7 +128,7 @@ impl Overview {
         let mut overview = Self {
             failed_hydration: (hydration["phase"] == "Failed")
                 .then(|| text(&hydration["message"]).to_owned()),
-            runs_revisions: sync == Some(SyncStatus::Synced),
+            reported_sync: sync.clone(),
             outage: None,
             obstacles: Vec::new(),
             sync,

@@ -11,22 +11,20 @@ use crate::metrics::LastSync;
 pub(super) struct Before {
     pub(super) last_sync: LastSync,
     operation: OperationTimes,
-    /// This and `health` are `None` during an outage, whose end is no change on the cluster.
+    /// As the cluster has reported it, because the end of an overlay is no change there.
     sync: Option<SyncStatus>,
+    /// It is `None` during an outage, whose end is no change of the health.
     health: Option<HealthStatus>,
 }
 
 impl Before {
     pub(super) fn of(application: &Object) -> Self {
         let overview = Application::of(application).overview();
-        let (sync, health) = match overview.outage() {
-            Some(_) => (None, None),
-            None => (overview.sync.clone(), overview.health.clone()),
-        };
+        let health = if overview.outage().is_some() { None } else { overview.health.clone() };
         Self {
             last_sync: LastSync::of(application),
             operation: overview.last_operation.clone(),
-            sync,
+            sync: overview.reported_sync.clone(),
             health,
         }
     }
@@ -62,7 +60,7 @@ impl Before {
                 steps.push(("OperationCompleted", format!("{what} operation to {revisions} succeeded")));
             }
         }
-        if let (Some(old), Some(new), None) = (&self.sync, &overview.sync, overview.outage())
+        if let (Some(old), Some(new)) = (&self.sync, &overview.reported_sync)
             && old != new
         {
             steps.push(("ResourceUpdated", format!("Updated sync status: {old} -> {new}")));
@@ -79,6 +77,7 @@ impl Before {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use tiphys_model::argocd::overlay::{Overlay, OwedRefresh, Refresh, Reported, Unknown, compose};
 
     use super::*;
 
@@ -111,5 +110,21 @@ mod tests {
             let steps = before.steps_to(&written, ended.as_ref());
             assert_eq!(Vec::from_iter(steps.iter().map(|(_, note)| note.as_str())), expected);
         }
+    }
+
+    #[test]
+    fn end_of_an_overlay_is_no_change_of_the_sync_status() {
+        let reported = application("Synced", "Healthy", 1, true);
+        let unknown = Unknown { outage: None, hides_revisions: false };
+        let owed = OwedRefresh { kind: Refresh::Normal, since: jiff::Timestamp::UNIX_EPOCH };
+        let overlay = Overlay { unknown: Some(unknown), owed_refresh: Some(owed), ..Overlay::default() };
+        let shown =
+            Object { status: compose(&Reported(reported.status.clone()), &overlay), ..reported.clone() };
+        assert_eq!(Application::of(&shown).overview().sync, Some(SyncStatus::Unknown));
+
+        let before = Before::of(&shown);
+        assert_eq!(before.steps_to(&reported, None), []);
+        let changed = before.steps_to(&application("OutOfSync", "Healthy", 1, true), None);
+        assert_eq!(changed, [("ResourceUpdated", "Updated sync status: Synced -> OutOfSync".to_owned())]);
     }
 }
