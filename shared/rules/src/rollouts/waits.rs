@@ -83,8 +83,13 @@ pub fn of(original: &Object, entry: &Entry, state: &State) -> Option<RolloutWait
             "the last edit".to_owned()
         };
         let cause = format!("keeps {kept} for its next change");
+        let has_veto = state.change.as_ref().is_some_and(|change| change.veto.is_some());
         match open.and_then(blocked_by) {
             Some((kind, what)) => (kind, format!("{cause}, and the present one waits for {what}")),
+            None if has_veto => (
+                WaitKind::Stopped,
+                format!("{cause}, which an operator may have to propose after a user's rejection"),
+            ),
             None => (WaitKind::Turn, cause),
         }
     };

@@ -18,7 +18,7 @@ use tiphys_model::{AgentName, Object};
 use self::agent::SiteAgent;
 use super::{Action, Agent, Application, Edit, Memory, Plan, Records, Snapshot, key_of, plan};
 use crate::pinning::Spec;
-use crate::rollouts::command::{Command, Refusal};
+use crate::rollouts::command::{Command, Refusal, Vote};
 use crate::rollouts::comparison::{ComparisonResult, Comparisons, Question};
 use crate::rollouts::policy::Rollout;
 use crate::rollouts::record::Entry;
@@ -84,6 +84,10 @@ struct Fleet {
 
 fn commit(number: u32) -> String {
     format!("{number:07}{}", "c".repeat(33))
+}
+
+fn vote(is_yes: bool, approver: Option<&str>) -> Command {
+    Command::Vote(Vote { is_yes, approver: approver.map(str::to_owned), ..Default::default() })
 }
 
 fn rollback() -> Command {

@@ -7,10 +7,6 @@ use crate::rollouts::plan::Action;
 const PROGRESSING: Option<&str> = Some("Progressing");
 const DEGRADED: Option<&str> = Some("Degraded");
 
-fn vote(is_yes: bool, approver: Option<&str>) -> Command {
-    Command::Vote(command::Vote { is_yes, approver: approver.map(str::to_owned), ..Default::default() })
-}
-
 fn reason(fleet: &mut Fleet) -> String {
     fleet.status().change.unwrap().reason.unwrap()
 }

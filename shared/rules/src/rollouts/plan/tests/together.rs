@@ -495,6 +495,21 @@ fn only_a_state_with_other_waits_may_differ() {
 }
 
 #[test]
+fn canary_says_that_a_rejection_blocks_its_fix() {
+    let mut fleet = Fleet::new(&[2, 1], &json!({})).needing_approval();
+    fleet.edit_path("bad");
+    fleet.run(ENOUGH);
+    fleet.command(&vote(false, None)).unwrap();
+    fleet.edit_path("fix");
+    assert_eq!(fleet.paths(), ["fix", "bad", "deploy"], "only the scout gets a blocked edit");
+
+    let state = &fleet.stored.records.states[NAME];
+    let wait = waits::of(&fleet.original(1).unwrap(), fleet.entry(1).unwrap(), state).unwrap();
+    assert_eq!(wait.kind, WaitKind::Stopped);
+    assert!(wait.reason.contains("an operator may have to propose"), "{}", wait.reason);
+}
+
+#[test]
 fn waiting_application_names_who_ends_its_wait() {
     let mut fleet = Fleet::new(&[1, 1, 1], &json!({}));
     fleet.spec["waves"][0]["approvers"] = json!(["qa"]);
