@@ -85,7 +85,7 @@ pub fn of(
 /// Returns those reasons of [`of`] that keep a spec from the cluster's Argo CD.
 pub fn of_spec(reported: &Reported, overlay: &Overlay, facts: &HoldFacts) -> Vec<String> {
     let mut reasons = Vec::from_iter(outage(overlay, facts));
-    reasons.extend(facts.pauses.iter().map(pause));
+    reasons.extend(pauses(facts));
     reasons.extend(facts.rollout.as_ref().map(|wait| wait.reason.clone()));
     reasons.extend(of_agent(reported));
     reasons
@@ -109,8 +109,16 @@ fn outage(overlay: &Overlay, facts: &HoldFacts) -> Option<String> {
     Some(format!("{}; changes arrive when {end}", line(&outage.cause)))
 }
 
-/// Describes a pause, and how to end it.
-pub fn pause(pause: &Record) -> String {
+/// Describes each pause, and how to end it.
+pub fn pauses(facts: &HoldFacts) -> impl Iterator<Item = String> {
+    facts.pauses.iter().map(|own| {
+        let namesakes = facts.pauses.iter().filter(|other| other.version != 0 && other.name == own.name);
+        pause(own, namesakes.count() > 1)
+    })
+}
+
+/// A resume ends all pauses of its name on the clusters that it selects, so its effect depends on `shares_name`.
+fn pause(pause: &Record, shares_name: bool) -> String {
     let reason = if pause.reason.is_empty() { String::new() } else { format!(" ({})", line(&pause.reason)) };
     if pause.version == 0 {
         return format!("cluster is paused locally{reason}; deleting its ConfigMap tiphys-control ends that");
@@ -124,7 +132,9 @@ pub fn pause(pause: &Record) -> String {
     let selector =
         if pause.selector.is_empty() { String::new() } else { format!(" -l '{}'", line(&pause.selector)) };
     let effect = if pause.schedule.is_some() { "removes that schedule" } else { "ends that" };
-    format!("cluster is paused{end}{reason}; `tiphys fleet resume{name}{selector}` {effect}")
+    let others =
+        if shares_name { ", and also ends this cluster's other pauses of the same name" } else { "" };
+    format!("cluster is paused{end}{reason}; `tiphys fleet resume{name}{selector}` {effect}{others}")
 }
 
 #[cfg(test)]
@@ -183,6 +193,16 @@ mod tests {
             let reasons = reasons(sync, &conditions, &facts);
             assert!(reasons.contains(expected), "{reasons:?} lacks {expected:?}");
         }
+    }
+
+    #[test]
+    fn remedy_says_if_it_ends_another_pause() {
+        let named =
+            |name: &str| Record { version: 3, name: name.to_owned(), ..Record::new(Command::Pause, NOW) };
+        let facts =
+            HoldFacts { pauses: vec![named(GLOBAL), named("freeze"), named(GLOBAL)], ..HoldFacts::default() };
+        let warns = Vec::from_iter(pauses(&facts).map(|reason| reason.contains("other pauses")));
+        assert_eq!(warns, [true, false, true]);
     }
 
     #[test]

@@ -99,7 +99,7 @@ fn hold_of_edit(plan: &mut StatusPlan, stored: &Object, facts: &Facts, now: Time
 /// Names the pause on an Application that is out of sync or has not arrived. Argo CD shows the other causes by itself, but the
 /// sync window of a pause exists only on the cluster.
 fn hold_of_deployment(plan: &StatusPlan, facts: &Facts) -> Option<HeldChange> {
-    let pause = facts.holds.pauses.first()?;
+    let pause = hold_reasons::pauses(&facts.holds).next()?;
     let delivery = facts.delivery;
     let is_behind = match plan.reported.status().sync().status() {
         Some(SyncStatus::OutOfSync) => true,
@@ -111,7 +111,7 @@ fn hold_of_deployment(plan: &StatusPlan, facts: &Facts) -> Option<HeldChange> {
         }
         None => delivery.is_pending,
     };
-    is_behind.then(|| HeldChange::Deployment(hold_reasons::pause(pause)))
+    is_behind.then_some(HeldChange::Deployment(pause))
 }
 
 /// Says that the cluster has accepted an Application, and that nothing there looks at it.

@@ -311,8 +311,8 @@ impl WaitingSync<'_> {
         if Application::of(self.stored).skips_reconcile() {
             return Some(SKIPPED.to_owned());
         }
-        if let Some(pause) = facts.holds.pauses.first() {
-            return Some(hold_reasons::pause(pause));
+        if let Some(pause) = hold_reasons::pauses(&facts.holds).next() {
+            return Some(pause);
         }
         if plan.request == SyncRequest::Withhold {
             return plan.overlay.hold.as_ref().map(|hold| hold.reason().to_owned());
