@@ -198,7 +198,7 @@ fn paused_clusters(report: &Report) -> String {
     match report.waves.iter().flat_map(|wave| &wave.clusters).filter(|cluster| cluster.is_paused).count() {
         0 => String::new(),
         paused => format!(
-            "; a pause keeps it from {}, until `tiphys fleet resume` or `tiphys fleet pass NAMESPACE/APPLICATION`",
+            "; a pause keeps it from {}, until that pause ends (see `tiphys fleet status`) or you run `tiphys fleet pass NAMESPACE/APPLICATION`",
             output::counted(paused, "cluster")
         ),
     }

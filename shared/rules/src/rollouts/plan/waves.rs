@@ -164,7 +164,9 @@ impl<'a> Planner<'a> {
                 });
                 self.explain(poll, limit)
             }
-            Outlook::Paused => format!("wave {name} is paused, and goes on after `tiphys fleet resume`"),
+            Outlook::Paused => {
+                format!("wave {name} is paused, and goes on when the pause in `tiphys fleet status` ends")
+            }
             Outlook::Offline if open == 0 => format!("no cluster of the first wave, {name}, is connected"),
             Outlook::Offline => {
                 format!("no cluster of wave {name} is connected, so it is about to be passed over")
