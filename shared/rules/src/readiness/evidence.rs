@@ -312,6 +312,18 @@ mod tests {
     }
 
     #[test]
+    fn refresh_is_due_from_when_a_comparison_is_needed() {
+        let at = |second| Timestamp::from_second(second).unwrap();
+        let mut evidence = beginning_with(Readiness::Pending);
+        assert_eq!(evidence.refresh_due_at(), None);
+        for second in [10, 11] {
+            let uncompared = Assessment { needs_comparison: true, ..Assessment::new(Readiness::Pending, "") };
+            evidence.add(uncompared, None, at(second));
+            assert_eq!(evidence.refresh_due_at(), Some(at(10) + REFRESH_DELAY));
+        }
+    }
+
+    #[test]
     fn another_try_begins_without_debt() {
         let mut evidence = beginning_with(Readiness::Unhealthy);
         see(&mut evidence, Readiness::Unhealthy, 600);

@@ -115,6 +115,21 @@ fn dependency_that_leaves_in_the_same_rollout_holds() {
 }
 
 #[test]
+fn dependent_returns_to_its_spec_after_its_rollouts_look() {
+    let with_pin = |mut application: Object, purpose: &str| {
+        application.annotate(annotation::ROLLOUT_PIN, purpose);
+        Arc::new(in_rollout(application))
+    };
+    let mut looking = web(BRANCH);
+    looking.data["spec"]["syncPolicy"] = json!({});
+
+    let mut dependent = following(web(BRANCH));
+    dependent.set_wanted(&with_pin(looking, "look"));
+    dependent.set_wanted(&with_pin(web(&commit(2)), "step"));
+    assert_eq!(given(&mut dependent), Spec::of_application(&web(&commit(1))));
+}
+
+#[test]
 fn copy_on_the_branch_is_pinned_when_its_dependency_leaves() {
     let on_branch = copy(BRANCH, 1);
     let mut dependent = dependent(web(BRANCH), &on_branch);

@@ -72,6 +72,8 @@ fn verdict_follows_the_state_of_the_original() {
         (APP, Unselected { is_recorded: true }, &[], Hold(Reason::NotSelected)),
         (APP, Deleted, &[AgentCanKeepWorkload], deleted),
         (APP, Deleted, &[AgentCanKeepWorkload, NameIsTaken], Skip),
+        (APP, Live, &[BelongsToAgent, AgentIsCandidate], Skip),
+        (PROJECT, Live, &[BelongsToAgent, AgentIsCandidate], Send),
         (APP, Live, &[], Hold(Reason::NotServed)),
         (APP, Live, &[BelongsToAgent], Send),
         (APP, Deleting, &[BelongsToAgent], Delete(Cause::OriginalDeleting)),

@@ -101,6 +101,25 @@ fn reasons(rules: &DeletionRules) -> Vec<Reason> {
 }
 
 #[test]
+fn deletion_is_requested_before_and_after_its_decision() {
+    let mut rules = rules(Some(25));
+    rules.delete(deletion("edge", 1), second(0));
+    assert!(rules.is_requested(&uid(1)));
+    assert!(!rules.is_requested(&uid(2)));
+
+    assert_eq!(decide(&mut rules, second(1)), 1);
+    assert!(rules.is_requested(&uid(1)));
+}
+
+#[test]
+fn held_original_is_not_deleted_within_the_limit() {
+    let mut rules = rules(Some(25));
+    rules.hold(&uid(1), Reason::Unrecorded);
+    rules.delete(deletion("edge", 1), second(0));
+    assert_eq!((decide(&mut rules, second(1)), reasons(&rules)), (0, vec![Reason::Unrecorded]));
+}
+
+#[test]
 fn first_keys_wait_and_last_stay_even_without_limit() {
     for limit in [Some(25), None] {
         let mut rules = with_other_maps(limit);

@@ -62,6 +62,35 @@ fn commit_in_the_place_of_a_branch_is_no_edit_if_pinned() {
 }
 
 #[test]
+fn pause_is_named_on_a_synced_application_that_lacks_a_pin() {
+    let pinned = |is_pending| Delivery { is_pinned_by_rollout: true, is_pending, ..Delivery::default() };
+    for (delivery, rollout, is_named) in [
+        (pinned(false), None, false),
+        (pinned(false), Some(wait(WaitKind::Turn)), true),
+        (pinned(true), None, true),
+        (sending().delivery, None, false),
+    ] {
+        let mut facts = Facts { delivery, ..paused() };
+        facts.holds.rollout = rollout;
+        let hold = Stored::new(&synced()).visit(&facts, 0).overlay.hold;
+        assert_eq!(matches!(hold, Some(HeldChange::Deployment(_))), is_named, "{delivery:?}");
+    }
+}
+
+#[test]
+fn young_wait_for_a_rollout_is_shown_only_with_another_write() {
+    let is_shown = |plan: StatusPlan| plan.overlay.notices.contains_key(&WaitKind::Turn.notice());
+    assert!(!is_shown(Stored::new(&synced()).visit(&held_by_rollout(), 2000)));
+    assert!(is_shown(Stored::new(&synced()).edited().visit(&held_by_rollout(), 2000)));
+
+    let mut shown = Stored::new(&synced());
+    assert!(is_shown(shown.visit(&held_by_rollout(), 2003)));
+    let mut next_change = held_by_rollout();
+    next_change.holds.rollout = Some(RolloutWait { since: Some(at(3000)), ..wait(WaitKind::Turn) });
+    assert!(is_shown(shown.visit(&next_change, 3000)));
+}
+
+#[test]
 fn sync_of_a_user_survives_the_return_of_a_step() {
     let mut step = Stored::step(&synced()).with_sync(by_user());
     step.visit(&Facts { recent_return: Some(ReturnedAs::Synced), ..connected() }, 1001);
@@ -91,6 +120,15 @@ fn queued_sync_keeps_its_limit_or_else_gets_new_reasons() {
     unlimited.visit(&paused(), 1000);
     unlimited.visit(&lost(GraceState::Running), 1001);
     assert!(unlimited.has_request() && unlimited.message().contains("it is off"));
+}
+
+#[test]
+fn queued_sync_stops_naming_a_pause_that_has_ended() {
+    let mut stored = Stored::new(&synced()).with_sync(by_user());
+    stored.visit(&paused(), 1000);
+    assert!(stored.message().contains("paused"));
+    stored.visit(&sending(), 1001);
+    assert!(stored.message().contains("the agent has not accepted it yet"), "{}", stored.message());
 }
 
 #[test]

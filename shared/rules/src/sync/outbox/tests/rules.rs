@@ -171,6 +171,18 @@ fn overtaken_message_is_neither_awaited_nor_repeated() {
 }
 
 #[test]
+fn overtaking_message_does_not_inherit_the_backoff() {
+    let now = Instant::now();
+    let mut outbox = Outbox::default();
+    apply(&mut outbox, &[Update("a")]);
+    send(&mut outbox, now);
+    apply(&mut outbox, &[Update("b")]);
+    outbox.overtake(Key::Resource(key(1)));
+    send(&mut outbox, now);
+    assert_eq!(items(&mut outbox, now + RESEND_FIRST), [updated("b")]);
+}
+
+#[test]
 fn only_a_repeated_operation_counts_as_delivered() {
     for (change, expected) in [(Update("a"), true), (Delete("last"), true), (Start("sync"), false)] {
         let now = Instant::now();
