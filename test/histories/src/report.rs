@@ -28,6 +28,9 @@ impl Display for Report<'_> {
         for breach in self.verdict.breaches() {
             writeln!(f, "{breach} breaks promise {}", breach.promise())?;
         }
+        for exception in &self.verdict.exceptions {
+            writeln!(f, "needs the exception {exception}")?;
+        }
         writeln!(f)?;
         for (at, line) in self.lines() {
             writeln!(f, "{:>6.1}s  {line}", at.as_secs_f64())?;
