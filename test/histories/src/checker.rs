@@ -72,7 +72,8 @@ impl Breach {
     }
 }
 
-/// A case in which a promise does not hold. `docs/src/histories.md` explains each, under the same name.
+/// A case in which a promise does not hold. `docs/src/histories.md` explains each, under the same name, and a kept script
+/// needs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Exception {
@@ -81,20 +82,15 @@ pub enum Exception {
     OrderNeedsAutomatedSync,
     NewApplicationSynced,
     RenamedDependentWaits,
-    DependencyPinnedUnderRollout,
     RollbackSkipsDependency,
     NewApplicationNotRolledBack,
-    StaleAutomatedSync,
-    PassDeploysPin,
     PassRunsQueuedSync,
     RollingSyncMissesPin,
     RollingSyncRepeatsPin,
-    RollingSyncReplacesRequest,
     DeletionWaitsForSync,
     LastKnownStatus,
     ChangedWithoutController,
     CommitNotSeen,
-    RefreshMissed,
 }
 
 #[derive(Clone, Debug)]

@@ -166,14 +166,6 @@ fn check_dependency(timeline: &Timeline<'_>, deployment: &Deployment, verdict: &
     if killed.is_some_and(|killed| timeline.ran(dependency, killed..=at, is_ready)) {
         return verdict.excuse(Exception::ChangedWithoutController);
     }
-    let was_db_pinned =
-        !was_followed(before_change) || timeline.has_attempt(&[Step::PinDb], before_change..=at);
-    let has_healthy_db = timeline.ran(dependency, since..=at, |db| db.is_healthy);
-    let has_had_rollout =
-        !features.is_add_on(App::Db) && timeline.intent(at).rollout != RolloutState::NotCreated;
-    if was_db_pinned && has_healthy_db && has_had_rollout {
-        return verdict.excuse(Exception::DependencyPinnedUnderRollout);
-    }
     if is_brought_by_rollback(timeline, deployment) {
         return verdict.excuse(Exception::RollbackSkipsDependency);
     }

@@ -46,9 +46,6 @@ fn check_row(timeline: &Timeline<'_>, target: Target, at: Duration, row: &Row, v
     if !is_paused && may_be_unseen(timeline, target, runs, since, at) {
         return verdict.excuse(Exception::CommitNotSeen);
     }
-    if !is_paused && has_missed_refresh(timeline, target, since, at) {
-        return verdict.excuse(Exception::RefreshMissed);
-    }
     let before_kill =
         timeline.unwatched_since(target, at).and_then(|killed| timeline.version(target, killed));
     if !is_paused && before_kill.is_some_and(|version| version.includes(wanted)) {
@@ -125,12 +122,4 @@ fn is_during_last_refresh(timeline: &Timeline<'_>, target: Target, time: Duratio
     let last =
         timeline.facts(target).rfind(|(at, fact)| *at <= until && matches!(fact, Fact::RefreshArrived));
     last.is_some_and(|(arrived, _)| (arrived..arrived + REFRESH_TIME).contains(&time))
-}
-
-/// Returns true if a refresh has waited on the cluster for all of this time.
-fn has_missed_refresh(timeline: &Timeline<'_>, target: Target, since: Duration, until: Duration) -> bool {
-    let last = timeline
-        .facts(target)
-        .rfind(|(at, fact)| *at <= until && matches!(fact, Fact::RefreshArrived | Fact::RefreshDone));
-    matches!(last, Some((at, Fact::RefreshArrived)) if at <= since + REFRESH_TIME)
 }

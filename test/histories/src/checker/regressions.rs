@@ -12,9 +12,7 @@ use crate::step::{App, Operation, RolloutCommand, Step, Target};
 
 pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
     for deployment in timeline.deployments() {
-        if is_stale_automated_sync(timeline, &deployment) {
-            verdict.excuse(Exception::StaleAutomatedSync);
-        } else if let Some((breach, detail)) = judge(timeline, &deployment) {
+        if let Some((breach, detail)) = judge(timeline, &deployment) {
             if breach == Breach::RollbackUndone && is_repeated_pin(timeline, &deployment) {
                 verdict.excuse(Exception::RollingSyncRepeatsPin);
             } else {
@@ -39,24 +37,6 @@ pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
             | Fact::Listed(_) => {}
         }
     }
-}
-
-/// Returns true if Argo CD itself takes a manual sync back for a moment. When the resources change, it compares them with the commit
-/// of its last comparison (`CompareWithRecent`), and can start an automated sync from that. Nothing may have pinned the Application.
-fn is_stale_automated_sync(timeline: &Timeline<'_>, deployment: &Deployment) -> bool {
-    let Deployment { target, from, to, at, requested_at, is_manual, .. } = *deployment;
-    let Some(newer) = from.filter(|from| from.commit > to.commit && from.edit == to.edit) else {
-        return false;
-    };
-    if is_manual || follows_dependency(timeline, target) || timeline.may_be_pinned(target, requested_at) {
-        return false;
-    }
-    let has_just_synced = timeline.deployments().iter().any(|manual| {
-        manual.is_manual
-            && (manual.target, manual.from, manual.to) == (target, Some(to), newer)
-            && manual.at.abs_diff(requested_at) <= WATCH_LAG
-    });
-    has_just_synced && timeline.version(target, at + REACTION).is_some_and(|later| later.includes(newer))
 }
 
 /// Returns true if a RollingSync may have asked for this sync because a pinned scout has looked at a newer commit.

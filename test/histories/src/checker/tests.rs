@@ -145,18 +145,6 @@ fn older_version_without_request_went_back() {
 }
 
 #[test]
-fn automated_sync_may_undo_a_manual_one_for_a_moment() {
-    let case = Case {
-        promise: Promise::NoRegression,
-        features: "automated",
-        common: "50 commit good by poll; 51 sync edge-1/web =2; 51 edge-1/web manual 2; 52 edge-1/web runs 2",
-    };
-    case.needs("53 edge-1/web automated 1; 54 edge-1/web runs 1; 55 edge-1/web runs 2", StaleAutomatedSync);
-    case.breaks("53 edge-1/web automated 1; 54 edge-1/web runs 1", WentBack);
-    case.breaks("63 edge-1/web automated 1; 64 edge-1/web runs 1; 65 edge-1/web runs 2", WentBack);
-}
-
-#[test]
 fn older_edit_without_request_went_back() {
     let case = Case {
         promise: Promise::NoRegression,
@@ -357,19 +345,6 @@ fn version_that_is_taken_back_during_an_outage_needs_no_reason() {
 }
 
 #[test]
-fn refresh_that_the_controller_has_missed_needs_no_reason() {
-    let case = Case {
-        promise: Promise::Reasons,
-        features: "automated",
-        common: "10 commit good by webhook; 90 edge-1/web listed OutOfSync 2",
-    };
-    case.needs("11 edge-1/web refresh; 200 edge-1/web refreshed", RefreshMissed);
-    case.breaks("11 edge-1/web refresh; 12 edge-1/web refreshed", NoReason);
-    case.breaks("89 edge-1/web refresh", NoReason);
-    case.breaks("11 edge-2/web refresh", NoReason);
-}
-
-#[test]
 fn dependent_needs_healthy_dependency_with_its_commit() {
     let case = Case {
         promise: Promise::Holds,
@@ -404,25 +379,13 @@ fn pinned_dependency_holds_only_older_dependents() {
 }
 
 #[test]
-fn dependency_under_rollout_excuses_only_while_it_is_pinned() {
-    let case = Case {
-        promise: Promise::Holds,
-        features: "automated db dependency rollout",
-        common: "0 rollout create; 5 commit break-db by poll; 10 pin-db =1; 100 commit good by poll; 120 edge-1/web runs 3",
-    };
-    case.needs("", DependencyPinnedUnderRollout);
-    case.breaks("20 unpin-db", PassedDependency);
-    case.breaks("20 edge-1/db fails 1", PassedDependency);
-}
-
-#[test]
 fn exemption_must_deploy_the_pin_that_it_names() {
     let case = Case {
         promise: Promise::Truth,
         features: "automated rollout",
         common: "0 rollout create; 5 commit good by poll; 8 pause; 10 commit good by poll; 50 pass edge-1/web =2",
     };
-    case.needs("52 edge-1/web runs 2", PassDeploysPin);
+    case.keeps("52 edge-1/web runs 2");
     case.needs("45 sync edge-1/web =2!", PassRunsQueuedSync);
     case.breaks("", CommandWithoutEffect);
 }
@@ -479,18 +442,6 @@ fn manual_sync_of_a_pinned_rolling_sync_is_counted() {
     };
     case.needs("0 rollout create", RollingSyncMissesPin);
     case.keeps("");
-}
-
-#[test]
-fn rolling_sync_may_replace_a_rollback_only_after_a_commit() {
-    let case = Case {
-        promise: Promise::Truth,
-        features: "by-destination rolling-sync",
-        common: "48 edge-1/web runs 2; 50 rollback edge-1/web =1",
-    };
-    case.needs("45 commit good by poll; 51 edge-1/web automated 2", RollingSyncReplacesRequest);
-    case.breaks("5 commit good by poll; 51 edge-1/web automated 2", FalseSuccess);
-    case.breaks("45 commit good by poll; 47 edge-1/web automated 2", FalseSuccess);
 }
 
 #[test]
@@ -688,5 +639,16 @@ fn each_exception_and_breach_stands_in_manual() {
     }
     for breach in Breach::VARIANTS {
         assert!(manual.contains(&format!("`{breach}`")), "{breach}");
+    }
+}
+
+/// An exception that no script shows would excuse whatever else looks like it, long after its cause is mended.
+#[test]
+fn each_exception_has_a_script_that_needs_it() {
+    let entries = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/replays")).unwrap();
+    let scripts: String =
+        entries.map(|entry| std::fs::read_to_string(entry.unwrap().path()).unwrap()).collect();
+    for exception in Exception::VARIANTS {
+        assert!(scripts.contains(&format!("# Needs the exception {exception}:")), "{exception}");
     }
 }

@@ -75,13 +75,6 @@ fn check_sync(timeline: &Timeline<'_>, action: &Action, target: Target, verdict:
     if timeline.ran(target, action.began..=action.ended + WATCH_LAG, |it| it.version.commit == commit) {
         return;
     }
-    let head_at = |time| timeline.intent(time).head.number;
-    let is_rolling = timeline.has(Feature::RollingSync)
-        && head_at(action.began.saturating_sub(REACTION)) < head_at(action.began);
-    let last_sync = timeline.last_sync(target, action.ended);
-    if is_rolling && last_sync.is_some_and(|(at, sync)| sync.is_automated && at >= action.began) {
-        return verdict.excuse(Exception::RollingSyncReplacesRequest);
-    }
     let runs = or_nothing(timeline.workload(target, action.ended));
     let detail = format!("ran {runs} when `{}` to v{commit} succeeded", action.step.kind());
     verdict.report(Breach::FalseSuccess, target, action.ended, detail);
@@ -200,9 +193,6 @@ fn check_pass(timeline: &Timeline<'_>, action: &Action, target: Target, verdict:
     if is_older && syncs.any(|sync| sync.outcome != Outcome::Done && sync.commit == Some(commit)) {
         // The command has named that commit. The cluster refuses it if automated sync would deploy another one.
         return verdict.excuse(Exception::PassRunsQueuedSync);
-    }
-    if is_older && timeline.may_be_pinned(target, action.began) {
-        verdict.excuse(Exception::PassDeploysPin);
     }
     // The command only requests a sync, and that fails visibly if the cluster is down.
     if deadline == action.ended + REACTION {
