@@ -1,6 +1,7 @@
 //! Differences from Argo CD alone, which `docs/src/argo-cd-ui.md` gives with their reasons.
 
 use serde_json::Value;
+use tiphys_model::argocd::annotation;
 
 use super::place::{EDGE, SERVER};
 
@@ -13,7 +14,27 @@ const OPERATION: &str = "tiphys.io/operation";
 pub(crate) const LAST_OPERATION: &[&str] = &["/application/status/operationState"];
 
 /// Removes the documented differences from what people see of an Application.
-pub(crate) fn forget(value: &mut Value) {
+pub(crate) fn forget(application: &mut Value) {
+    forget_leftover_request(application);
+    forget_names(application);
+}
+
+/// Argo CD's server adds the annotation `hydrate` to each refresh. From 3.5 on, only the hydrator removes it.
+fn forget_leftover_request(application: &mut Value) {
+    if application.pointer("/spec/sourceHydrator").is_some() {
+        return;
+    }
+    let Some(Value::Object(metadata)) = application.get_mut("metadata") else { return };
+    let Some(Value::Object(annotations)) = metadata.get_mut("annotations") else { return };
+    annotations.remove(annotation::HYDRATE);
+    annotations.remove(annotation::HYDRATE_TIMESTAMP);
+    if annotations.is_empty() {
+        metadata.remove("annotations");
+    }
+}
+
+/// Removes the cluster's own names, and the ID of an operation, at any depth.
+fn forget_names(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             if let Some(compared) = fields.get_mut("comparedTo").and_then(|it| it.pointer_mut("/destination"))
@@ -26,9 +47,9 @@ pub(crate) fn forget(value: &mut Value) {
                     fields.remove("info");
                 }
             }
-            fields.values_mut().for_each(forget);
+            fields.values_mut().for_each(forget_names);
         }
-        Value::Array(items) => items.iter_mut().for_each(forget),
+        Value::Array(items) => items.iter_mut().for_each(forget_names),
         Value::String(text) => {
             for own in OWN {
                 *text = text.replace(&format!("'{own}'"), &format!("'{EDGE}'"));
