@@ -160,8 +160,8 @@ async fn terminal(place: &Place, pod: &str) -> anyhow::Result<()> {
         "ws://{address}/terminal?pod={pod}&container={NAME}&namespace={NAME}&shell=sh&appName={NAME}&appNamespace={EDGE}&projectName={project}"
     );
     let mut request = url.into_client_request()?;
-    // Argo CD wants the cookie even where it needs no login.
-    request.headers_mut().insert("cookie", "argocd.token=none".parse()?);
+    // Argo CD wants the cookie even where it needs no login, and from 3.6 on with the three parts of a JWT.
+    request.headers_mut().insert("cookie", "argocd.token=not.a.token".parse()?);
     let (mut socket, _) =
         tokio_tungstenite::client_async(request, TcpStream::connect(address).await?).await?;
     let typed = |keys: &str| Message::text(json!({"operation": "stdin", "data": keys}).to_string());
