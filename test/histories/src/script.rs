@@ -189,7 +189,10 @@ impl FromStr for Script {
 
 #[cfg(test)]
 mod tests {
+    use std::path::PathBuf;
+
     use super::*;
+    use crate::checker::Exception;
 
     #[test]
     fn script_with_mistake_is_refused_with_line_and_cause() {
@@ -214,14 +217,30 @@ mod tests {
         }
     }
 
+    /// The path and the text of each kept script.
+    fn kept_replays() -> Vec<(PathBuf, String)> {
+        let entries = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/replays")).unwrap();
+        let paths = entries.map(|entry| entry.unwrap().path());
+        paths.map(|path| (path.clone(), std::fs::read_to_string(path).unwrap())).collect()
+    }
+
     #[test]
     fn kept_replays_are_valid_scripts() {
-        let entries = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/replays")).unwrap();
-        let paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
-        assert!(!paths.is_empty());
-        for path in paths {
-            let script = std::fs::read_to_string(&path).unwrap().parse::<Script>();
+        let replays = kept_replays();
+        assert!(!replays.is_empty());
+        for (path, text) in replays {
+            let script = text.parse::<Script>();
             assert!(script.is_ok(), "{}: {script:?}", path.display());
+        }
+    }
+
+    /// Only a replay of that script can tell whether the exception is still needed.
+    #[test]
+    fn each_exception_is_named_by_a_script() {
+        let replays = kept_replays();
+        for exception in Exception::VARIANTS {
+            let comment = format!("# Needs the exception {exception}:");
+            assert!(replays.iter().any(|(_, text)| text.contains(&comment)), "{exception}");
         }
     }
 }

@@ -145,6 +145,18 @@ fn older_version_without_request_went_back() {
 }
 
 #[test]
+fn automated_sync_that_undoes_a_manual_one_went_back() {
+    let case = Case {
+        promise: Promise::NoRegression,
+        features: "automated",
+        common: "50 commit good by poll; 51 sync edge-1/web =2; 51 edge-1/web manual 2; 52 edge-1/web runs 2",
+    };
+    case.keeps("53 edge-1/web automated 2");
+    case.breaks("53 edge-1/web automated 1; 54 edge-1/web runs 1; 55 edge-1/web runs 2", WentBack);
+    case.breaks("53 edge-1/web automated 1; 54 edge-1/web runs 1", WentBack);
+}
+
+#[test]
 fn older_edit_without_request_went_back() {
     let case = Case {
         promise: Promise::NoRegression,
@@ -345,6 +357,17 @@ fn version_that_is_taken_back_during_an_outage_needs_no_reason() {
 }
 
 #[test]
+fn refresh_is_no_reason_for_an_old_version() {
+    let case = Case {
+        promise: Promise::Reasons,
+        features: "automated",
+        common: "10 commit good by webhook; 90 edge-1/web listed OutOfSync 2",
+    };
+    case.breaks("11 edge-1/web refresh", NoReason);
+    case.breaks("89 edge-1/web refresh", NoReason);
+}
+
+#[test]
 fn dependent_needs_healthy_dependency_with_its_commit() {
     let case = Case {
         promise: Promise::Holds,
@@ -376,6 +399,17 @@ fn pinned_dependency_holds_only_older_dependents() {
     let unpinned = Case { common, ..case };
     unpinned.keeps("19 edge-3/web automated 2");
     unpinned.breaks("29 edge-3/web automated 2", PassedDependency);
+}
+
+#[test]
+fn dependency_under_rollout_holds_its_dependent() {
+    let case = Case {
+        promise: Promise::Holds,
+        features: "automated db dependency rollout",
+        common: "0 rollout create; 100 commit break-db by poll; 120 edge-1/web runs 2",
+    };
+    case.breaks("110 edge-1/db fails 2", PassedDependency);
+    case.breaks("", PassedDependency);
 }
 
 #[test]
@@ -442,6 +476,17 @@ fn manual_sync_of_a_pinned_rolling_sync_is_counted() {
     };
     case.needs("0 rollout create", RollingSyncMissesPin);
     case.keeps("");
+}
+
+#[test]
+fn rollback_that_a_rolling_sync_replaces_is_no_success() {
+    let case = Case {
+        promise: Promise::Truth,
+        features: "by-destination rolling-sync",
+        common: "48 edge-1/web runs 2; 50 rollback edge-1/web =1",
+    };
+    case.breaks("45 commit good by poll; 51 edge-1/web automated 2", FalseSuccess);
+    case.breaks("45 commit good by poll; 47 edge-1/web automated 2", FalseSuccess);
 }
 
 #[test]
@@ -639,16 +684,5 @@ fn each_exception_and_breach_stands_in_manual() {
     }
     for breach in Breach::VARIANTS {
         assert!(manual.contains(&format!("`{breach}`")), "{breach}");
-    }
-}
-
-/// An exception that no script shows would excuse whatever else looks like it, long after its cause is mended.
-#[test]
-fn each_exception_has_a_script_that_needs_it() {
-    let entries = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/replays")).unwrap();
-    let scripts: String =
-        entries.map(|entry| std::fs::read_to_string(entry.unwrap().path()).unwrap()).collect();
-    for exception in Exception::VARIANTS {
-        assert!(scripts.contains(&format!("# Needs the exception {exception}:")), "{exception}");
     }
 }
