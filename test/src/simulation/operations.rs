@@ -27,9 +27,14 @@ pub(crate) struct Operation {
 }
 
 impl Operation {
-    /// True if it is no violation that the operation never starts, or is shown as ended before it starts.
-    pub(crate) fn may_be_lost(&self) -> bool {
+    /// True if it is no violation that the operation is shown as ended before it starts.
+    pub(crate) fn may_end_early(&self) -> bool {
         !self.excuses.is_empty()
+    }
+
+    /// True if it is no violation that the operation never starts.
+    pub(crate) fn may_be_lost(&self) -> bool {
+        self.excuses.iter().any(|&excuse| excuse != Excuse::SecondReplica)
     }
 
     /// True if it is no violation that the operation starts more than once.
@@ -42,7 +47,8 @@ impl Operation {
     }
 }
 
-/// The reason why an operation may be lost. Some reasons also allow it to start again.
+/// The reason why an operation may be shown as ended before it starts. All but one also allow it to be lost, and some allow it to
+/// start again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Excuse {
     /// A user terminated an operation of the Application.
@@ -65,6 +71,9 @@ pub(crate) enum Excuse {
     WrongMode,
     /// Another cluster connected under the agent's name, or the agent under another name.
     WrongCluster,
+    /// A second replica of the agent ran. If that takes over the connection while its watch lags, its cache lacks the operation
+    /// that the first has just written, and its report ends the request. The operation must still start exactly once.
+    SecondReplica,
 }
 
 impl Excuse {
@@ -76,7 +85,8 @@ impl Excuse {
             | Self::ApplicationsLost
             | Self::RestoreUnnoticed
             | Self::InvalidDestination
-            | Self::UnservedNamespace => false,
+            | Self::UnservedNamespace
+            | Self::SecondReplica => false,
         }
     }
 }

@@ -236,14 +236,11 @@ fn operations(world: &World, control: &View, found: &mut Vec<String>) {
         if lives && !may_be_lost && !is_denied && started == 0 {
             found.push(format!("{} on {} was never started", operation.id, operation.name));
         }
-        // The cache of one replica can lack the operation that the other has just written, and its report then ends the request.
-        let has_second_replica =
-            world.plan.makes(|it| matches!(it, Mistake::SecondReplica(twice) if *twice == operation.agent));
         // The others take the principal for argocd-agent's, and hide their operations from it.
         if agent.compares()
             && started > 0
             && !may_be_lost
-            && !has_second_replica
+            && !operation.may_end_early()
             && ledger.ended_early.contains(&(operation.agent, operation.id.clone()))
         {
             found

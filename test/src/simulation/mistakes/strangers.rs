@@ -29,7 +29,9 @@ const ANCHOR: &str = "anchor";
 /// A second replica of an agent runs beside the first one.
 pub(super) async fn run_twice(world: &Arc<World>, agent: usize, lasts: Duration, rng: &mut Rng) {
     let Some(site) = world.clusters.get(agent) else { return };
+    let began = Instant::now();
     run_beside(world, agent, site, " (second replica)", lasts, rng).await;
+    world.operations.lock().excuse_agent(agent, began, Excuse::SecondReplica);
 }
 
 /// A new cluster connects with the certificate of an agent that the principal knows already.
