@@ -112,8 +112,8 @@ impl<'a> Team<'a> {
         until_status("the first deployment", |status| status["history"][0].is_object()).await
     }
 
-    /// Stands in for Argo CD's next poll while a sync is on the cluster, and its controller has not started it. That is the
-    /// exception `refresh-missed`. Returns only with an error.
+    /// Stands in for Argo CD's next poll while a sync is on the cluster, and its controller has not started it. That is one
+    /// of the races in Argo CD that `docs/src/limits.md` lists. Returns only with an error.
     async fn poll_for_overlooked_sync(&self, target: Target) -> anyhow::Result<()> {
         let name = self.application_name(target);
         let on_cluster = workloads(self.fleet.client(target.cluster), "Application", ARGOCD);

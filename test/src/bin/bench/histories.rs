@@ -195,7 +195,7 @@ struct Results {
 }
 
 impl Results {
-    /// Prints the first history with each kind of breach, and one line for each breach of the later ones.
+    /// Prints the first history with each kind of breach, and one line for each breach and exception of all.
     fn judge(&mut self, history: &History) -> Verdict {
         let verdict = checker::check(history);
         let is_new = |breach: &Breach| !self.tally.has_seen(*breach);
@@ -206,6 +206,9 @@ impl Results {
             if let Some(first) = verdict.violations.iter().find(|violation| violation.breach == breach) {
                 println!("FAILED {}, at {}s: {first}", history.origin, first.at.as_secs());
             }
+        }
+        for exception in &verdict.exceptions {
+            println!("  {} needs the exception {exception}", history.origin);
         }
         self.tally.add(history, &verdict);
         verdict
