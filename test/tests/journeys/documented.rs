@@ -3,7 +3,7 @@
 use serde_json::Value;
 use tiphys_model::argocd::annotation;
 
-use super::place::{EDGE, SERVER};
+use super::place::{EDGE, SERVER, is_argocd_before};
 
 /// Names of the cluster in its own Argo CD, and its URL at the control plane.
 const OWN: [&str; 3] = ["in-cluster", "https://kubernetes.default.svc", SERVER];
@@ -14,9 +14,12 @@ const OPERATION: &str = "tiphys.io/operation";
 pub(crate) const LAST_OPERATION: &[&str] = &["/application/status/operationState"];
 
 /// Removes the documented differences from what people see of an Application.
-pub(crate) fn forget(application: &mut Value) {
-    forget_leftover_request(application);
+pub(crate) fn forget(application: &mut Value) -> anyhow::Result<()> {
+    if !is_argocd_before(3, 5)? {
+        forget_leftover_request(application);
+    }
     forget_names(application);
+    Ok(())
 }
 
 /// Argo CD's server adds the annotation `hydrate` to each refresh. From 3.5 on, only the hydrator removes it.

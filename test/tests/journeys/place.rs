@@ -73,6 +73,15 @@ pub(crate) const THIRD: &str = "edge-3";
 pub(crate) const SERVER: &str = "https://edge-0.example.com";
 const DESTINATIONS: &str = "--destination-based-mapping";
 
+/// True if the journeys run with an older Argo CD than this. `hack/tools.sh` exports the version.
+pub(crate) fn is_argocd_before(major: u32, minor: u32) -> anyhow::Result<bool> {
+    let version =
+        std::env::var("ARGOCD_VERSION").context("ARGOCD_VERSION is not set: use `make journeys`")?;
+    let numbers: Result<Vec<u32>, _> = version.split('.').take(2).map(str::parse).collect();
+    let numbers = numbers.with_context(|| format!("ARGOCD_VERSION is no version: {version}"))?;
+    Ok(numbers < vec![major, minor])
+}
+
 pub(crate) struct Place {
     pub(crate) name: &'static str,
     /// API server at which people work.

@@ -61,7 +61,7 @@ pub(crate) async fn all(place: &Place, name: &str, namespace: &str) -> anyhow::R
     };
     let mut application = application(place, name).await?;
     forget_healing(&mut application);
-    documented::forget(&mut application);
+    documented::forget(&mut application)?;
     let second = place.second.as_ref().context("this place is not compared")?;
     Ok(json!({
         "application": application,

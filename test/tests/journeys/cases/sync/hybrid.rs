@@ -14,8 +14,7 @@ use crate::place::{self, EDGE, Place};
 /// `argocd cluster set` has replaced the annotations of the cluster Secret. The child's workload is deleted with the root.
 pub(crate) async fn hybrid(on: &Journey<'_>) -> anyhow::Result<()> {
     // Before 3.4, the controller cannot skip a cluster, so the manual keeps it out of the agents' namespaces.
-    let version = std::env::var("ARGOCD_VERSION").unwrap_or_default();
-    let is_old = version.starts_with("3.2.") || version.starts_with("3.3.");
+    let is_old = place::is_argocd_before(3, 4)?;
     let namespaces = if is_old { ARGOCD } else { "*" };
     let _controllers = on.all(async |place| place.start_controller(on.name, namespaces)).await?;
 
