@@ -190,6 +190,11 @@ bench: ## Builds target/release/tiphys and target/release/bench
 	cargo build --release -p tiphys
 	cargo build --release -p tiphys-test
 
+# An empty TIPHYS is an error, because the script that was to build that binary may have failed.
+histories: build ## Random operations and faults with real Argo CD, checked against five promises; takes TIPHYS, SEED, MINUTES, WITHOUT or REPLAY
+	hack/tools.sh $(bin)/bench histories $(if $(filter-out undefined,$(origin TIPHYS)),--tiphys '$(TIPHYS)') $(if $(SEED),--seed '$(SEED)') \
+	  $(if $(MINUTES),--minutes '$(MINUTES)') $(if $(WITHOUT),--without '$(WITHOUT)') $(if $(REPLAY),--replay $(REPLAY))
+
 nightly: simulate mutants chaos long-journeys previous-release gitops upgrades cert-manager same-as-direct handover footprint laptop fuzz rules without-kafka providers spire advisories ## The next seventeen tasks, and advisories of dependencies
 
 simulate: bench ## 5,000 fresh seeds of the simulation, each twice, 500 with rollouts, and 500 orders of events for their planner
@@ -207,11 +212,6 @@ mutants: ## Breaks the rules of deletion, ownership, pause, outbox, rollouts, de
 
 chaos: bench ## 20 minutes of kills and broken links
 	$(CARGO_TARGET_DIR)/release/bench chaos --minutes 20
-
-# An empty TIPHYS is an error, because the script that was to build that binary may have failed.
-histories: build ## Random operations and faults with real Argo CD, checked against five promises; takes TIPHYS, SEED, MINUTES, WITHOUT or REPLAY
-	hack/tools.sh $(bin)/bench histories $(if $(filter-out undefined,$(origin TIPHYS)),--tiphys '$(TIPHYS)') $(if $(SEED),--seed '$(SEED)') \
-	  $(if $(MINUTES),--minutes '$(MINUTES)') $(if $(WITHOUT),--without '$(WITHOUT)') $(if $(REPLAY),--replay $(REPLAY))
 
 long-journeys: ## The journeys that `make argocd` leaves out: Applications at rest, restarts, alarms, dependencies, and rollouts with latecomers and pods
 	$(MAKE) journeys JOURNEYS='quiet alarms restarts paged window dark powerless hasty'

@@ -5,7 +5,7 @@
 #   hack/tools.sh helm version    runs one command
 #
 # Needs micromamba. Every version is pinned, so no release of a peer changes the result of a test. ARGOCD_VERSION selects another
-# package of Argo CD, and ARGOCD names a program of any version to use in its place.
+# package of Argo CD, and ARGOCD names a binary of any version to use in its place.
 
 tools=(
   kubernetes-{server,node,client}"=1.34.3" coredns=1.8.4 kubernetes-helm=4.2.0 kustomize=5.8.1 redis-server=8.8.0
@@ -14,7 +14,7 @@ tools=(
 export ARGOCD_VERSION=${ARGOCD_VERSION:-3.4.3}
 export TIPHYS_CACHE=${TIPHYS_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tiphys}
 
-put_first() { # FOLDER
+put_first() { # DIRECTORY
   [[ :$PATH: == *":$1:"* ]] || export PATH=$1:$PATH
 }
 
@@ -40,18 +40,21 @@ provide() { # PACKAGE...
   put_first "$prefix/bin"
 }
 
-use_argocd() { # PROGRAM
-  local folder
+use_argocd() { # BINARY
+  local directory
   if [ ! -f "$1" ] || [ ! -x "$1" ]; then
-    echo "tools.sh: ARGOCD has to be the path of Argo CD's program, but is $1" >&2
+    echo "tools.sh: ARGOCD has to be the path of Argo CD's binary, but is $1" >&2
     exit 1
   fi
   ARGOCD=$(realpath "$1")
-  ARGOCD_VERSION=$(ARGOCD_BINARY_NAME=argocd "$ARGOCD" version --client --short | grep -oP ' v\K\d+\.\d+\.\d+') || exit
-  folder=$TIPHYS_CACHE/argocd-$(sha256sum <<<"$ARGOCD" | cut -c1-12)
-  mkdir -p "$folder"
-  [ -L "$folder/argocd" ] || ln --symbolic --force "$ARGOCD" "$folder/argocd"
-  put_first "$folder"
+  if ! ARGOCD_VERSION=$(ARGOCD_BINARY_NAME=argocd "$ARGOCD" version --client --short | grep -oP ' v\K\d+\.\d+\.\d+'); then
+    echo "tools.sh: $ARGOCD prints no version of Argo CD; if you have built it yourself, use Argo CD's Makefile, which sets the version" >&2
+    exit 1
+  fi
+  directory=$TIPHYS_CACHE/argocd-$(sha256sum <<<"$ARGOCD" | cut -c1-12)
+  mkdir -p "$directory"
+  [ -L "$directory/argocd" ] || ln --symbolic --force "$ARGOCD" "$directory/argocd"
+  put_first "$directory"
 }
 
 provide "${tools[@]}"
