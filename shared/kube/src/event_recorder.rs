@@ -10,11 +10,12 @@ mod writer;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use kube::Client;
 use parking_lot::Mutex;
 use prometheus::{IntCounterVec, Opts, Registry};
 use tiphys_core::process::metrics::{self, Register, register};
-use tiphys_core::process::tasks;
+use tiphys_core::process::{clock, tasks};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::resource::Watched;
 use tiphys_model::{AgentName, Object};
@@ -107,13 +108,16 @@ pub struct Event {
     action: &'static str,
     note: String,
     is_step: bool,
+    /// When it has happened. It can be written much later, and users sort Events by this time.
+    time: Timestamp,
 }
 
 impl Event {
     /// Makes an Event of type `Normal`. `reason` and `action` are in camel case. `note` is the message for users. It may
     /// contain text from a peer, because control characters are removed and it is cut to length.
     pub fn normal(reason: &'static str, action: &'static str, note: &str) -> Self {
-        Self { importance: Importance::Normal, reason, action, note: clean(note), is_step: false }
+        let note = clean(note);
+        Self { importance: Importance::Normal, reason, action, note, is_step: false, time: clock::now() }
     }
 
     /// Makes an Event of type `Warning`, for something on which a user may have to act.

@@ -344,3 +344,30 @@ async fn window_that_is_written_during_a_resume_is_removed() {
         _ = Fleet::until_is(&projects, "p", "the end of the window", is_open) => {}
     }
 }
+
+#[tokio::test]
+async fn delayed_event_keeps_the_time_at_which_it_happened() {
+    let server = server();
+    let limits =
+        event_recorder::Limits { pause: std::time::Duration::from_millis(500), ..Default::default() };
+    let registry = prometheus::Registry::new();
+    let stop = CancellationToken::new();
+    let recorder =
+        EventRecorder::start(server.client(), "default", "test", Some(limits), &registry, &stop).unwrap();
+    let events: Api<k8s_openapi::api::events::v1::Event> = Api::namespaced(server.client(), "default");
+
+    // The second one waits and is counted in the first. The third one waits and is created.
+    for (note, count) in [("first", None), ("first", Some(2)), ("other", None)] {
+        let about = event_recorder::Regarding::secret("default", "tls");
+        recorder.record(about, event_recorder::Event::warning("Failed", "Try", note));
+        let recorded_by = clock::now();
+        let event = Fleet::until("the event", async || {
+            events.list(&Default::default()).await.ok()?.items.into_iter().find(|event| {
+                event.note.as_deref() == Some(note) && event.series.as_ref().map(|it| it.count) == count
+            })
+        })
+        .await;
+        let shown = event.series.map(|series| series.last_observed_time).or(event.event_time).unwrap();
+        assert!(shown.0 <= recorded_by, "{note} {count:?}: {shown:?} is after {recorded_by}");
+    }
+}

@@ -91,7 +91,7 @@ impl Writer {
 
         if let Some(series) = self.series.get_mut(key).filter(|series| series.note == event.note) {
             let count = series.count + 1;
-            let again = json!({"series": {"count": count, "lastObservedTime": MicroTime(clock::now())}});
+            let again = json!({"series": {"count": count, "lastObservedTime": MicroTime(event.time)}});
             match events.patch(&series.name, &PatchParams::default(), &Patch::Merge(again)).await {
                 Ok(_) => {
                     series.count = count;
@@ -110,15 +110,14 @@ impl Writer {
         Ok(Outcome::Written)
     }
 
-    /// Creates an Event about the object `place`, and returns its name: that of the object, followed by the time.
+    /// Creates an Event about the object `place`, and returns its name: that of the object, followed by the time of the write.
     async fn create(
         &self,
         events: &Api<KubeEvent>,
         place: ObjectRef,
         event: &Event,
     ) -> Result<String, kube::Error> {
-        let now = clock::now();
-        let suffix = format!(".{:x}", now.as_nanosecond());
+        let suffix = format!(".{:x}", clock::now().as_nanosecond());
         let about = &place.name[..place.name.floor_char_boundary(MAX_NAME_BYTES - suffix.len())];
         let name = format!("{}{suffix}", about.trim_end_matches(['.', '-']));
 
@@ -129,7 +128,7 @@ impl Writer {
                 if event.importance == Importance::Warning { "Warning" } else { "Normal" }.to_owned(),
             ),
             note: Some(event.note.clone()),
-            event_time: Some(MicroTime(now)),
+            event_time: Some(MicroTime(event.time)),
             reporting_controller: Some(self.reporter.to_owned()),
             reporting_instance: Some(self.reporter.to_owned()),
             ..KubeEvent::default()
