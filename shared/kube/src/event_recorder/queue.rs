@@ -20,7 +20,7 @@ pub(super) struct Key {
 /// The next action of the task that writes Events.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    Write(Key, Event),
+    Write(Key, Box<Event>),
     /// No Event is due before this time, unless another one is added.
     Wait(Instant),
     /// The queue is empty.
@@ -77,7 +77,7 @@ impl Queue {
         let limited_until = self.limited_until.unwrap_or(now).max(now);
         self.limited_until = Some(limited_until + self.limits.interval);
         self.written.insert(key.clone(), now);
-        Step::Write(key, event)
+        Step::Write(key, Box::new(event))
     }
 
     /// Returns the earliest time, from `now` on, at which the rate limit allows another write.
