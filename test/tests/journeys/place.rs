@@ -15,6 +15,7 @@ use kube::api::{Api, DynamicObject};
 use kube::{Client, Config};
 use serde_json::{Value, json};
 use tiphys_model::Mode;
+use tiphys_model::versions::MinorVersion;
 pub(crate) use tiphys_test::argocd::{TLS_CERTS, project};
 use tiphys_test::chaos::proxy::{Climate, Proxy};
 use tiphys_test::installation::realm::ARGOCD;
@@ -77,9 +78,9 @@ const DESTINATIONS: &str = "--destination-based-mapping";
 pub(crate) fn is_argocd_before(major: u32, minor: u32) -> anyhow::Result<bool> {
     let version =
         std::env::var("ARGOCD_VERSION").context("ARGOCD_VERSION is not set: use `make journeys`")?;
-    let numbers: Result<Vec<u32>, _> = version.split('.').take(2).map(str::parse).collect();
-    let numbers = numbers.with_context(|| format!("ARGOCD_VERSION is no version: {version}"))?;
-    Ok(numbers < vec![major, minor])
+    let running =
+        MinorVersion::parse(&version).with_context(|| format!("ARGOCD_VERSION is no version: {version}"))?;
+    Ok(running < MinorVersion { major, minor })
 }
 
 pub(crate) struct Place {
