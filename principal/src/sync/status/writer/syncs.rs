@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use tiphys_kube::informer::version;
 use tiphys_model::argocd::overlay::{Failure, Reported};
 use tiphys_model::argocd::{Application, SyncStatus};
 use tiphys_model::object::ObjectExt as _;
@@ -18,9 +19,17 @@ pub(super) const RETURN_TIME: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(super) struct Syncs {
     returns: BTreeMap<ResourceKey, RecentReturn>,
-    /// The ID and the failure of each sync that this process has decided to fail, until the watch shows that. It is not sent even
-    /// if its agent returns meanwhile, because users may see the failure already.
-    failing: BTreeMap<ResourceKey, (String, Failure)>,
+    /// The syncs that this process has decided to fail, until the watch shows that. They are not sent even if their agent returns
+    /// meanwhile, because users may see the failure already.
+    failing: BTreeMap<ResourceKey, FailingSync>,
+}
+
+#[derive(Debug)]
+struct FailingSync {
+    id: String,
+    failure: Failure,
+    /// The resource version of the Application in the decision. After a conflict, that is newer than the one in the informer's store.
+    version: u64,
 }
 
 #[derive(Debug)]
@@ -60,13 +69,14 @@ impl Syncs {
             recent.time = Instant::now();
         }
         if let Requested::WithId(id) = operations::requested(application) {
-            self.failing.insert(application.key(Kind::Application), (id.to_owned(), failure));
+            let failing = FailingSync { id: id.to_owned(), failure, version: version(application) };
+            self.failing.insert(application.key(Kind::Application), failing);
         }
     }
 
     /// Returns the failure on which this process has decided for the sync that is requested on an Application.
     pub(super) fn failure(&self, application: &Object) -> Option<Failure> {
-        let (id, failure) = self.failing.get(&application.key(Kind::Application))?;
+        let FailingSync { id, failure, .. } = self.failing.get(&application.key(Kind::Application))?;
         let waits = operations::requested(application) == Requested::WithId(id)
             && waiting::unstarted(application).is_some();
         waits.then(|| failure.clone())
@@ -74,12 +84,57 @@ impl Syncs {
 
     /// Forgets a failure that has been written, and a return that is over. `stored` is the Application in the informer's store.
     pub(super) fn forget_finished(&mut self, key: &ResourceKey, stored: Option<&Object>) {
-        if stored.and_then(|stored| self.failure(stored)).is_none() {
+        if stored.is_none_or(|stored| self.is_past_failure(key, stored)) {
             self.failing.remove(key);
         }
         let is_old = self.returns.get(key).is_some_and(|recent| recent.time.elapsed() >= RETURN_TIME);
         if is_old && stored.and_then(|stored| self.recent_return(stored)).is_none() {
             self.returns.remove(key);
+        }
+    }
+
+    /// Returns true if the failing sync has left `stored`. A state from before its request lacks it, too, but does not count.
+    fn is_past_failure(&self, key: &ResourceKey, stored: &Object) -> bool {
+        let has_caught_up = self.failing.get(key).is_some_and(|failing| version(stored) >= failing.version);
+        has_caught_up && self.failure(stored).is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use tiphys_model::argocd::overlay::FailureKind;
+    use tiphys_rules::sync::ownership::Decision;
+
+    use super::*;
+
+    fn at_version(application: &Object, version: &str) -> Object {
+        let mut next = application.clone();
+        next.metadata.resource_version = Some(version.to_owned());
+        next
+    }
+
+    #[test]
+    fn failure_is_remembered_until_the_watch_has_passed_it() {
+        let idle: Object = serde_json::from_value(json!({"metadata": {"name": "shop"}})).unwrap();
+        let mut without_id = idle.clone();
+        without_id.set_field("operation", Some(json!({"sync": {}})));
+        let Decision::Replace(with_id) = operations::assign_id(&without_id, None, "unique") else {
+            panic!("the request gets no ID")
+        };
+        let requested = at_version(&with_id, "41");
+
+        for (case, stored, is_remembered) in [
+            ("before the request", Some(at_version(&idle, "39")), true),
+            ("before its ID", Some(at_version(&without_id, "40")), true),
+            ("before the failure", Some(requested.clone()), true),
+            ("after the failure", Some(at_version(&idle, "42")), false),
+            ("deleted", None, false),
+        ] {
+            let mut syncs = Syncs::default();
+            syncs.note_failure(&requested, Failure { kind: FailureKind::Unconfirmed, detail: String::new() });
+            syncs.forget_finished(&idle.key(Kind::Application), stored.as_ref());
+            assert_eq!(syncs.failure(&requested).is_some(), is_remembered, "{case}");
         }
     }
 }
