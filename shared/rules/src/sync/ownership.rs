@@ -359,8 +359,9 @@ fn update(kind: Kind, scope: Scope, existing: &Object, wanted: &Object) -> Decis
         }
     }
     // A user approved the deletion at the control plane, and the cluster that owns the Application has not received
-    // that yet.
+    // that yet. The approval does not pass to a new Application of the same name.
     if scope == Scope::Whole
+        && existing.source_uid() == wanted.source_uid()
         && let Some(approval) = annotations::later_approval(Some(wanted), existing)
     {
         annotations.insert(annotation::DELETION_APPROVED.to_owned(), approval.to_owned());

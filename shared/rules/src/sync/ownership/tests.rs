@@ -358,6 +358,12 @@ fn update_keeps_later_approval_only_at_control_plane() {
 }
 
 #[test]
+fn approval_does_not_pass_to_a_new_original() {
+    let approved = copy_of("a").with_annotation(annotation::DELETION_APPROVED, AFTER);
+    assert_eq!(CONTROL_PLANE.on_state(&approved, &copy_of("b")), replace(&copy_of("b")));
+}
+
+#[test]
 fn update_takes_cascade_from_owner_and_keeps_local_ones() {
     let with = |finalizers: &[&str]| copy_of("a").with_finalizers(finalizers);
     for (holder, existing, wanted, expected) in [
