@@ -1,4 +1,5 @@
-//! The syncs that users request. Each must start exactly once, unless it has an [`Excuse`] or has failed in an outage.
+//! The syncs that users request. Each must start exactly once, unless it has an [`Excuse`] or has failed in an outage or a
+//! deletion.
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ pub(crate) struct Operation {
     pub(crate) requested: Instant,
     /// When the control plane first showed the operation as queued.
     pub(crate) queued: Option<Instant>,
-    /// When the control plane showed the operation as failed. It is set only if an outage justifies that.
+    /// When the control plane showed the operation as failed. It is set only if an outage or a deletion justifies that.
     pub(crate) failed: Option<Instant>,
     /// When the control plane stopped showing the operation, after its cluster had started it.
     finished: Option<Instant>,

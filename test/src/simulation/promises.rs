@@ -222,7 +222,7 @@ fn status_is_argocds(world: &World, index: usize, cluster: &View, found: &mut Ve
     }
 }
 
-/// Each operation must start exactly once, unless it is excused, has failed in an outage, or its Application is gone.
+/// Each operation must start exactly once, unless it is excused, has failed for a reason, or its Application is gone.
 fn operations(world: &World, control: &View, found: &mut Vec<String>) {
     let ledger = world.ledger.lock();
     for operation in world.operations.lock().all() {

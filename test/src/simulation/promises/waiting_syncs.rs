@@ -49,13 +49,21 @@ pub(crate) fn on_shown(world: &World, application: &Object) {
 }
 
 /// Judges the sync `id`, which has just left an Application at the control plane. It may stay unstarted if it is shown as
-/// failed, its cluster has been unreachable or stalled for long enough, and its time in the queue is over.
+/// failed, its cluster has been unreachable or stalled for long enough, and its time in the queue is over. The deletion of its
+/// Application fails it, too. In both cases, [`on_start`] allows it to start only if it was under way by then.
 pub(crate) fn on_removed(world: &World, ledger: &mut Ledger, application: &Object, id: &str) {
     if !State::of(application).is_some_and(|state| state.id == id && state.phase == "Error") {
         return;
     }
     let mut operations = world.operations.lock();
     let Some(operation) = operations.get_mut(id) else { return };
+    if application.is_deleting() {
+        operation.failed = Some(Instant::now());
+        world
+            .journal
+            .note("checker", format_args!("excuses {id} on {}: it failed in a deletion", operation.name));
+        return;
+    }
     let cluster = world.wires[operation.agent].reachability.lock();
 
     let limit = world.plan.queue_syncs_for();
