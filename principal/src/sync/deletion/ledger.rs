@@ -147,7 +147,7 @@ impl DeletionLedger {
         self.change(|state| {
             state.stripped.retain(|(name, _)| *name != agent.name);
             state.rules.held.is_changed = true;
-            // Copies may have been held for it before its mode was known, but an autonomous agent never got them.
+            // Copies may have been held for it before its mode was known, or while it was managed. It has none of them now.
             if agent.mode == Mode::Autonomous {
                 state.rules.held.forget_unreported(&agent.name);
             }

@@ -41,7 +41,7 @@ impl Observations for QuestionedCopy<'_> {
         let Self { deletions, agent, key, question, original } = *self;
         let DeletionController { inventory, ledger, destinations, .. } = deletions;
         match fact {
-            Fact::AgentGetsKind => agent.gets(key.kind),
+            Fact::AgentLacksKind => !agent.gets(key.kind),
             Fact::AgentIsCandidate => inventory.mapping().clusters.is_candidate(&agent.name),
             Fact::AgentIsElsewhere => agent.is_elsewhere(),
             Fact::AgentCanKeepWorkload => agent.has(Feature::OriginalFinalizers),

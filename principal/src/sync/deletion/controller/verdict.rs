@@ -68,8 +68,8 @@ impl OriginalState {
 /// A statement about a copy, its original or its agent, which is either true or false.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fact {
-    /// The agent's mode and options let it have resources of this kind.
-    AgentGetsKind,
+    /// The agent's mode or options keep the control plane's resources of this kind from it.
+    AgentLacksKind,
     /// The control plane's own application controller is responsible for the agent's cluster.
     AgentIsCandidate,
     /// The agent's present or last session is with another principal.
@@ -186,7 +186,8 @@ pub(super) fn judge_without_agent(kind: Kind, original: OriginalState) -> Option
 
 /// Decides about the copy of an agent that has connected since this process started.
 pub(super) fn judge(kind: Kind, original: OriginalState, observed: &impl Observations) -> CopyVerdict {
-    if kind.is_optional() && !observed.is_true(Fact::AgentGetsKind) {
+    // The question may date from before the agent has changed its mode or its options.
+    if observed.is_true(Fact::AgentLacksKind) {
         return CopyVerdict::Skip;
     }
     // A candidate removes all its Applications by itself, without their workloads.

@@ -80,8 +80,9 @@ fn verdict_follows_the_state_of_the_original() {
         (APP, Deleting, &[BelongsToAgent, NameDiffers, KeyDiffers], Hold(Reason::UnknownOriginal)),
         (APP, Live, &[BelongsToAgent, KeyDiffers], Hold(Reason::NotServed)),
         (APP, Live, &[BelongsToAgent, KeyDiffers, AgentCanKeepWorkload], Delete(Cause::Moved)),
-        (MAP, Deleted, &[], Skip),
-        (MAP, Deleted, &[AgentGetsKind], CountKeys(Cause::OriginalDeleted)),
+        (MAP, Deleted, &[AgentLacksKind], Skip),
+        (APP, Live, &[AgentLacksKind], Skip),
+        (MAP, Deleted, &[], CountKeys(Cause::OriginalDeleted)),
         (PROJECT, Deleting, &[BelongsToAgent], Send),
         (PROJECT, Deleted, &[DeletionIsReleased], deleted),
         (PROJECT, Deleted, &[DeletedProjectIsNeeded, AgentCanCloseProjects], deleted),
@@ -127,8 +128,8 @@ fn excluded_copy_is_deleted_only_if_users_withdrew_it() {
         (REPOSITORY, Rule::ProjectOfRepository, &[SentByUrl], released),
         (REPOSITORY, Rule::ProjectOfRepository, &[SentByUrl, UsedByRollout], Hold(Reason::InUse)),
         (REPOSITORY, Rule::ProjectOfRepository, &[SentByUrl, AgentHasHeldCopies], Hold(Reason::InUse)),
-        (MAP, Rule::HasKeys, &[AgentGetsKind], Hold(Reason::Empty)),
-        (MAP, Rule::Reader, &[AgentGetsKind], CountKeys(Cause::Released)),
+        (MAP, Rule::HasKeys, &[], Hold(Reason::Empty)),
+        (MAP, Rule::Reader, &[], CountKeys(Cause::Released)),
     ];
     for &(kind, rule, facts, expected) in cases {
         let given = Given { facts, rule: Some(rule), outbox: OutboxState::Empty };

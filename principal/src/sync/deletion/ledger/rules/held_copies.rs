@@ -124,8 +124,7 @@ impl HeldCopies {
     /// Forgets the copies whose deletions were held on the assumption that the agent has them, without its report. Its
     /// resyncs find those that exist.
     pub(crate) fn forget_unreported(&mut self, agent: &AgentName) {
-        self.copies
-            .retain(|(name, _), held| name != agent || held.leaf.is_some() || !held.reason.is_decision());
+        self.copies.retain(|(name, _), held| name != agent || held.leaf.is_some());
         self.is_changed = true;
     }
 

@@ -168,7 +168,8 @@ fn only_assumed_copies_of_the_agent_are_forgotten() {
     let cases = [
         ("edge", TooMany, None, true),
         ("edge", TooMany, reported(), false),
-        ("edge", Ignored, None, false),
+        ("edge", Ignored, None, true),
+        ("edge", Ignored, reported(), false),
         ("other", TooMany, None, false),
     ];
     for (row, (agent, reason, report, is_forgotten)) in cases.into_iter().enumerate() {
