@@ -14,7 +14,7 @@ use tiphys_core::process::clock;
 use tiphys_kube::informer::Change;
 use tiphys_model::cluster_claims::ClusterClaims;
 use tiphys_model::object::ObjectExt as _;
-use tiphys_model::{AgentName, Kind, Mode, Object, ResourceKey, SourceUid};
+use tiphys_model::{AgentName, Kind, Object, ResourceKey, SourceUid};
 use tiphys_rules::sync::quiet::StatusForm;
 use tiphys_rules::sync::resync::digest::{self, Scope};
 use tiphys_rules::sync::resync::tree::Leaf;
@@ -140,17 +140,12 @@ impl DeletionLedger {
         self.change(|state| state.rules.reconsider());
     }
 
-    /// Forgets which originals an agent was sent without finalizers, because another principal may have sent it other states
-    /// since. For an autonomous agent, also forgets the held copies that it cannot have. Call it in the agent's first
-    /// session with this process.
+    /// Forgets which originals an agent was sent without finalizers, and which copies it was assumed to have. Another principal
+    /// may have sent it other states since, or it may have another mode. Call it in the agent's first session with this process.
     pub(crate) fn forget_agent(&self, agent: &Agent) {
         self.change(|state| {
             state.stripped.retain(|(name, _)| *name != agent.name);
-            state.rules.held.is_changed = true;
-            // Copies may have been held for it before its mode was known, or while it was managed. It has none of them now.
-            if agent.mode == Mode::Autonomous {
-                state.rules.held.forget_unreported(&agent.name);
-            }
+            state.rules.held.forget_unreported(&agent.name, agent.mode);
         });
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use tiphys_admin::held_deletion::{HeldDeletion, Listing, MAX_LISTED, Reason};
 use tiphys_model::object::ObjectExt as _;
-use tiphys_model::{AgentName, Kind, Object, ResourceKey, SourceUid};
+use tiphys_model::{AgentName, Kind, Mode, Object, ResourceKey, SourceUid};
 use tiphys_rules::sync::resync::digest::{Digest, Scope};
 use tiphys_rules::sync::resync::tree::Leaf;
 
@@ -122,9 +122,11 @@ impl HeldCopies {
     }
 
     /// Forgets the copies whose deletions were held on the assumption that the agent has them, without its report. Its
-    /// resyncs find those that exist.
-    pub(crate) fn forget_unreported(&mut self, agent: &AgentName) {
-        self.copies.retain(|(name, _), held| name != agent || held.leaf.is_some());
+    /// resyncs find those that exist. The decided deletions of a managed agent stay, as they do in a restart.
+    pub(crate) fn forget_unreported(&mut self, agent: &AgentName, mode: Mode) {
+        let stays =
+            |held: &HeldCopy| held.leaf.is_some() || (mode == Mode::Managed && held.reason.is_decision());
+        self.copies.retain(|(name, _), held| name != agent || stays(held));
         self.is_changed = true;
     }
 

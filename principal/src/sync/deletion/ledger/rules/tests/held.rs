@@ -2,6 +2,7 @@
 
 use tiphys_admin::held_deletion::Listing;
 use tiphys_admin::held_deletion::Reason::{Ignored, InUse, OtherAgent, OtherMode, TooMany};
+use tiphys_model::Mode;
 use tiphys_rules::sync::resync::digest::Scope;
 
 use super::*;
@@ -166,15 +167,17 @@ fn accepted_agent_ends_the_refusals_that_it_explains() {
 #[test]
 fn only_assumed_copies_of_the_agent_are_forgotten() {
     let cases = [
-        ("edge", TooMany, None, true),
-        ("edge", TooMany, reported(), false),
-        ("edge", Ignored, None, true),
-        ("edge", Ignored, reported(), false),
-        ("other", TooMany, None, false),
+        ("edge", Mode::Autonomous, TooMany, None, true),
+        ("edge", Mode::Autonomous, TooMany, reported(), false),
+        ("edge", Mode::Autonomous, Ignored, None, true),
+        ("other", Mode::Autonomous, TooMany, None, false),
+        ("edge", Mode::Managed, TooMany, None, false),
+        ("edge", Mode::Managed, Ignored, None, true),
+        ("edge", Mode::Managed, Ignored, reported(), false),
     ];
-    for (row, (agent, reason, report, is_forgotten)) in cases.into_iter().enumerate() {
+    for (row, (agent, mode, reason, report, is_forgotten)) in cases.into_iter().enumerate() {
         let mut held = one_held(agent, 1, reason, report);
-        held.forget_unreported(&edge());
+        held.forget_unreported(&edge(), mode);
         assert_eq!(held.is_empty(), is_forgotten, "row {row}");
     }
 }
