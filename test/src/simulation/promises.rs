@@ -81,8 +81,11 @@ pub(crate) async fn differences(world: &World) -> anyhow::Result<Vec<String>> {
     let mut names = BTreeSet::new();
     for (index, agent) in world.plan.agents.iter().enumerate() {
         let cluster = view(world, Place::Cluster(index)).await?;
+        let is_restored = world.plan.makes(
+            |mistake| matches!(mistake, Mistake::Restore { place, .. } if *place == Place::Cluster(index)),
+        );
         match agent.mode {
-            Mode::Managed => managed::differences(agent, &control, &cluster, &kept, &mut found),
+            Mode::Managed => managed::differences(agent, &control, &cluster, &kept, is_restored, &mut found),
             Mode::Autonomous => autonomous::differences(agent, &control, &cluster, &mut found),
         }
         for (key, _) in cluster.of(Kind::Application).chain(cluster.of(Kind::AppProject)) {

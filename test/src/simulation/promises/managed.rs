@@ -17,6 +17,7 @@ pub(super) fn differences(
     control: &View,
     cluster: &View,
     kept: &[HeldDeletion],
+    is_cluster_restored: bool,
     found: &mut Vec<String>,
 ) {
     for (key, original) in &control.objects {
@@ -51,7 +52,10 @@ pub(super) fn differences(
         if agent.compares() {
             same("labels", key, labels(original), labels(copy), found);
             same("annotations", key, notes(original), notes(copy), found);
-            same("finalizers", key, finalizers(original), finalizers(copy), found);
+            // The agent does not revert the removal of a copy's finalizer, and cannot tell a restore from that.
+            if !(is_cluster_restored && finalizers(copy).is_empty()) {
+                same("finalizers", key, finalizers(original), finalizers(copy), found);
+            }
         }
         let field = key.kind.content_field();
         same("the content", key, Some(&expected(original, key.kind, agent)), copy.field(field), found);
