@@ -22,6 +22,7 @@ use super::deletion::CASCADE;
 use super::journal::short;
 use super::mistakes::Mistake;
 use super::observer::denied_operation;
+use super::operations::Operation;
 use super::reachability::SAMPLE_INTERVAL;
 use super::world::{Declared, NAMESPACE, Place, Principal, World};
 
@@ -201,7 +202,7 @@ fn status_is_argocds(world: &World, index: usize, cluster: &View, found: &mut Ve
     let ledger = world.ledger.lock();
     for (key, object) in cluster.of(Kind::Application) {
         let mut said = ledger.status.get(&(index, object.uid().to_owned())).cloned();
-        if denied_operation(object).is_some() {
+        if denied_operation(object).is_some() || shows_withdrawn_sync(world, object) {
             // The agent may fail an operation on a new copy before Argo CD has written any status.
             let said = said.get_or_insert_with(|| serde_json::json!({}));
             said["operationState"] = object.at(&["status", "operationState"]).cloned().unwrap_or_default();
@@ -223,6 +224,16 @@ fn status_is_argocds(world: &World, index: usize, cluster: &View, found: &mut Ve
             ));
         }
     }
+}
+
+/// True if the agent has ended the last sync of an Application on its cluster, which had ended at the control plane before its start
+/// was known there.
+fn shows_withdrawn_sync(world: &World, application: &Object) -> bool {
+    let Some(state) = application.at(&["status", "operationState"]) else { return false };
+    let Some(id) = state["operation"]["sync"]["revision"].as_str() else { return false };
+    let has_ended = |operation: &Operation| operation.failed.is_some() || operation.may_be_lost();
+    state["message"] == "Operation removed at the control plane"
+        && world.operations.lock().get(id).is_some_and(has_ended)
 }
 
 /// Each operation must start exactly once, unless it is excused, has failed for a reason, or its Application is gone.
