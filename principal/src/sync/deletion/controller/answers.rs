@@ -21,6 +21,7 @@ use super::config_maps::LoggedProblems;
 use super::delivery::stand_in;
 use super::observations::QuestionedCopy;
 use super::verdict::{self, CopyVerdict, OriginalState, Search};
+use crate::routing::Rule;
 use crate::sync::deletion::ledger::rules::{Cause, CopyId, DeletionRequest, Question};
 use crate::sync::outbound::{SendAs, put};
 use crate::sync::status::destinations::SecretGap;
@@ -101,15 +102,18 @@ impl DeletionController {
         }
     }
 
-    /// Ends the held deletion of a copy whose agent has not connected since this process started, if the original is back and
-    /// belongs to that agent. Its first resync finds no difference, so no acknowledgement would end the hold.
+    /// Ends the held deletion of a copy whose agent has not connected since this process started, if the original is back, and
+    /// belongs to that agent or is ignored. Its first resync may find no difference, so nothing else would end the hold.
     pub(super) fn release_if_restored(&self, copy: &CopyId) {
         let (agent, key) = copy;
         // Only the agent can tell whether it gets an optional kind.
-        if !key.kind.is_optional()
-            && let Some(original) = self.inventory.original_belonging_to(agent, key)
-            && !original.is_deleting()
-        {
+        if key.kind.is_optional() {
+            return;
+        }
+        let Some(original) = self.inventory.store(key.kind).get(key) else { return };
+        let belongs = self.inventory.original_belonging_to(agent, key).is_some();
+        let is_ignored = self.inventory.missing_rule(key.kind, &original, agent) == Some(Rule::NotIgnored);
+        if (belongs || is_ignored) && !original.is_deleting() {
             self.ledger.with(|state| state.rules.release_decided(copy, &original.origin_uid()));
         }
     }

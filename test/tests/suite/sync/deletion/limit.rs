@@ -2,10 +2,10 @@
 
 use kube::ResourceExt as _;
 use kube::api::{DynamicObject, PostParams};
-use serde_json::json;
+use serde_json::{Value, json};
 use tiphys_admin::held_deletion::{CONFIG_MAP, CONFIRMED, KNOWN_ORIGINALS, Reason};
 use tiphys_model::Kind;
-use tiphys_model::argocd::annotation;
+use tiphys_model::argocd::{annotation, label};
 use tiphys_test::installation::resources;
 
 use super::argocd::{CASCADE, delete_application};
@@ -74,6 +74,16 @@ async fn copy_of_a_new_original_leaves_an_outdated_list() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restored_original_leaves_the_list_without_its_agent() {
+    restore_held_original(json!({})).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restored_original_leaves_the_list_although_it_is_ignored() {
+    restore_held_original(json!({label::IGNORE_SYNC: "true"})).await;
+}
+
+/// Brings back an original whose deletion is held, with these labels, and expects that the hold ends.
+async fn restore_held_original(labels: Value) {
     let folder = tempfile::tempdir().unwrap();
     let (file, backup) = (folder.path().join("control"), folder.path().join("backup"));
     let mut fleet = Stage::prepare(Cluster::on_disk(&file).await.unwrap(), &[]).await;
@@ -94,6 +104,7 @@ async fn restored_original_leaves_the_list_without_its_agent() {
         merge(&maps(&restored), name, decided.data).await;
     }
     stage.fleet.control = restored;
+    merge(&stage.originals(), "plain", json!({"metadata": {"labels": labels}})).await;
     assert_eq!(stage.held().await.total, 1);
     stage.fleet.start_principal().await;
     stage.until_listed(&[]).await;
