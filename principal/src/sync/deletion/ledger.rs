@@ -140,12 +140,12 @@ impl DeletionLedger {
         self.change(|state| state.rules.reconsider());
     }
 
-    /// Forgets which originals an agent was sent without finalizers, and which copies it was assumed to have. Another principal
+    /// Forgets which originals an agent was sent without finalizers, and the holds that its resync can find again. Another principal
     /// may have sent it other states since, or it may have another mode. Call it in the agent's first session with this process.
     pub(crate) fn forget_agent(&self, agent: &Agent) {
         self.change(|state| {
             state.stripped.retain(|(name, _)| *name != agent.name);
-            state.rules.held.forget_unreported(&agent.name, agent.mode);
+            state.rules.held.forget_undecided(&agent.name, agent.mode);
         });
     }
 

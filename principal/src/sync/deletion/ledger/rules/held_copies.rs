@@ -121,11 +121,11 @@ impl HeldCopies {
         self.is_changed |= self.copies.len() < before;
     }
 
-    /// Forgets the copies whose deletions were held on the assumption that the agent has them, without its report. Its
-    /// resyncs find those that exist. The decided deletions of a managed agent stay, as they do in a restart.
-    pub(crate) fn forget_unreported(&mut self, agent: &AgentName, mode: Mode) {
+    /// Forgets the holds of an agent that a restart would lose, too. Its resyncs find those again that still apply. Decided deletions
+    /// stay, unless they only assume that an autonomous agent has the copy.
+    pub(crate) fn forget_undecided(&mut self, agent: &AgentName, mode: Mode) {
         let stays =
-            |held: &HeldCopy| held.leaf.is_some() || (mode == Mode::Managed && held.reason.is_decision());
+            |held: &HeldCopy| held.reason.is_decision() && (mode == Mode::Managed || held.leaf.is_some());
         self.copies.retain(|(name, _), held| name != agent || stays(held));
         self.is_changed = true;
     }

@@ -165,7 +165,7 @@ fn accepted_agent_ends_the_refusals_that_it_explains() {
 }
 
 #[test]
-fn only_assumed_copies_of_the_agent_are_forgotten() {
+fn first_session_keeps_only_decided_deletions() {
     let cases = [
         ("edge", Mode::Autonomous, TooMany, None, true),
         ("edge", Mode::Autonomous, TooMany, reported(), false),
@@ -173,11 +173,12 @@ fn only_assumed_copies_of_the_agent_are_forgotten() {
         ("other", Mode::Autonomous, TooMany, None, false),
         ("edge", Mode::Managed, TooMany, None, false),
         ("edge", Mode::Managed, Ignored, None, true),
-        ("edge", Mode::Managed, Ignored, reported(), false),
+        ("edge", Mode::Managed, Ignored, reported(), true),
+        ("other", Mode::Managed, Ignored, None, false),
     ];
     for (row, (agent, mode, reason, report, is_forgotten)) in cases.into_iter().enumerate() {
         let mut held = one_held(agent, 1, reason, report);
-        held.forget_unreported(&edge(), mode);
+        held.forget_undecided(&edge(), mode);
         assert_eq!(held.is_empty(), is_forgotten, "row {row}");
     }
 }
