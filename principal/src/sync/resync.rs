@@ -322,17 +322,53 @@ fn lists(report: &Report, name: &LeafName) -> bool {
     report.nodes.iter().flat_map(|node| node.leaves.iter().flatten()).any(|leaf| leaf.name == *name)
 }
 
-/// Returns a leaf that makes the agent report on a copy which the mirror wants absent, but which is not going away.
+/// Returns a leaf that makes the agent report on a copy which the mirror does not want, but which is not going away.
 ///
 /// A restored API server may have a copy of an older original with the same name, whose deletion this process does not
-/// know. A copy also outlasts a deletion that the agent has reported under another name, with a wrong certificate.
+/// know. A copy also outlasts a deletion that the agent has reported under another name, with a wrong certificate. And the
+/// mirror misses a copy that this process has created just before the agent's first session, if the store still lacked it then.
 fn leaf_of_leftover(mirror: &Mirror, location: &CopyLocation<'_>, kind: Kind, copy: &Object) -> Option<Leaf> {
     let uid = copy.source_uid()?;
-    let wanted = mirror.desired_for(&copy.key(kind), Some(copy));
-    let is_leftover =
-        matches!(wanted, Some(Desired::Absent(deletion)) if deletion.uid != uid || !copy.is_deleting());
+    let is_leftover = match mirror.desired_for(&copy.key(kind), Some(copy)) {
+        Some(Desired::Present(_)) => false,
+        Some(Desired::Absent(deletion)) => deletion.uid != uid || !copy.is_deleting(),
+        None => true,
+    };
     if !is_leftover {
         return None;
     }
     Some(Leaf { name: location.name(copy, kind)?, uid, digest: Digest::default() })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use tiphys_model::AgentName;
+    use tiphys_model::argocd::annotation;
+    use tiphys_rules::sync::mirror::Deletion;
+
+    use super::*;
+
+    #[test]
+    fn copy_that_the_mirror_does_not_want_is_compared() {
+        let agent = AgentName::new("edge").unwrap();
+        let location = CopyLocation { agent: &agent, namespace: "argocd", tracking_label: None };
+        let metadata =
+            json!({"name": "shop", "namespace": "edge", "annotations": {annotation::SOURCE_UID: "1"}});
+        let copy: Object = serde_json::from_value(json!({"metadata": metadata})).unwrap();
+        let deletion_of_other = Deletion::keeping_workload(SourceUid("2".to_owned()));
+
+        for (case, wanted, is_leftover) in [
+            ("wanted", Some(Desired::Present(Arc::new(copy.clone()))), false),
+            ("another original is deleted", Some(Desired::Absent(deletion_of_other)), true),
+            ("unknown", None, true),
+        ] {
+            let mut mirror = Mirror::default();
+            if let Some(wanted) = wanted {
+                mirror.accept(copy.key(Kind::Application), wanted);
+            }
+            let leaf = leaf_of_leftover(&mirror, &location, Kind::Application, &copy);
+            assert_eq!(leaf.is_some(), is_leftover, "{case}");
+        }
+    }
 }
