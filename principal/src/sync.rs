@@ -25,6 +25,7 @@ use tiphys_model::cluster_claims::ClusterClaims;
 use tiphys_model::{ResourceKey, SourceUid};
 use tiphys_rules::sync::resync::cache::TreeCache;
 use tiphys_rules::sync::resync::exchange::Coverage;
+use tiphys_rules::sync::resync::tree::Leaf;
 use tiphys_sync::session::features::Features;
 use tiphys_sync::session::topic::Topic;
 
@@ -62,6 +63,7 @@ impl Component for Synchronizer {
     fn on_connect(&self, session: &SessionHandle, claims: &ClusterClaims) {
         *session.agent.state::<SyncState>().min_resync_interval.lock() = claims.min_resync_interval();
         *session.agent.state::<SyncState>().coverage.lock() = Coverage::NotBegun;
+        session.agent.state::<SyncState>().postponed_copies.lock().clear();
     }
 
     fn topic(self: Arc<Self>, session: &SessionHandle) -> Option<Arc<dyn Topic>> {
@@ -95,6 +97,8 @@ pub(crate) struct SyncState {
     trees: TreeCache,
     /// How far the resync of a managed agent's copies has come in its present session.
     coverage: Mutex<Coverage>,
+    /// The AppProjects and repositories that the agent has reported without an original for it, until `coverage` is complete.
+    postponed_copies: Mutex<BTreeMap<ResourceKey, Leaf>>,
     /// The leaves of the agent's AppProjects, repositories and settings, from an earlier resync.
     kept_leaves: KeptLeaves,
     /// Whether a managed argocd-agent has acknowledged the request to resync, so that it need not be asked again.

@@ -27,6 +27,9 @@ use crate::sync::resync::messages::{request_update, send_document, send_report, 
 use crate::sync::spec::inventory::Inventory;
 use crate::sync::status::unwritten::UnwrittenStatuses;
 
+/// The most copies of one agent that wait for the end of a resync. Later resyncs report the others again.
+const MAX_POSTPONED: usize = 10_000;
+
 /// Compares an agent's resources with the control plane's, and queues the messages that repair the differences.
 #[derive(Debug)]
 pub(crate) struct Resync {
@@ -195,6 +198,28 @@ impl Resync {
             }
         }
         agent.state::<SyncState>().coverage.lock().record(report, &verdict.nodes_to_query);
+        if SyncState::has_all_specs(agent) {
+            let postponed = std::mem::take(&mut *agent.state::<SyncState>().postponed_copies.lock());
+            for (key, copy) in postponed {
+                self.ledger.ask_about_missing(&agent.name, key, copy.uid.clone(), Some(copy));
+            }
+        }
+    }
+
+    /// Asks whether the agent has to delete a copy that the control plane's tree lacks.
+    ///
+    /// An AppProject or a repository stays while a held Application uses it. So the question about it waits until the resync has
+    /// found all of those.
+    fn ask_about_unknown(&self, agent: &Agent, key: ResourceKey, copy: Leaf) {
+        if !matches!(key.kind, Kind::AppProject | Kind::Repository) {
+            self.ledger.ask_about_missing(&agent.name, key, copy.uid.clone(), Some(copy));
+            return;
+        }
+        let state = agent.state::<SyncState>();
+        let mut postponed = state.postponed_copies.lock();
+        if postponed.len() < MAX_POSTPONED {
+            postponed.insert(key, copy);
+        }
     }
 
     /// Repairs one difference that a resync has found. Returns true if the original was sent, or the copy was queued for a
@@ -222,7 +247,7 @@ impl Resync {
             return false;
         }
         if let Some(copy) = unknown_copy {
-            self.ledger.ask_about_missing(&agent.name, key, copy.uid.clone(), Some(copy));
+            self.ask_about_unknown(agent, key, copy);
             return true;
         }
 

@@ -9,6 +9,7 @@ use serde_json::json;
 use tiphys_admin::held_deletion::Reason;
 use tiphys_model::Kind;
 use tiphys_model::argocd::annotation::REFRESH;
+use tiphys_model::argocd::label;
 
 use super::argocd::{CASCADE, HOOKS, confirm_deletion, delete_application};
 use super::stage::{AGENT, Stage, application_with};
@@ -203,6 +204,25 @@ async fn excluding_project_stays_while_in_use() {
     }
     Fleet::until_gone(&copies, "shop").await;
     stage.until_listed(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repository_of_held_application_outlasts_a_restart() {
+    let mut stage = Stage::managed().await;
+    merge(&stage.originals(), "plain", json!({"metadata": {"labels": {label::IGNORE_SYNC: "true"}}})).await;
+    stage.until_listed(&[Reason::Ignored]).await;
+
+    // The new principal knows no hold, and finds all of them in one resync.
+    stage.fleet.kill_principal();
+    let exclude = json!({"spec": {"destinations": [{"name": "elsewhere", "namespace": "*"}]}});
+    merge(&stage.fleet.at_control(Kind::AppProject, AGENT), "shop", exclude).await;
+    stage.fleet.start_principal().await;
+    Fleet::until("the holds of the Application, its project and its repository", async || {
+        (stage.held().await.total == 3).then_some(())
+    })
+    .await;
+    stage.fleet.until_quiet().await;
+    assert!(stage.fleet.at_cluster(Kind::Repository, AGENT).get_opt("repo").await.unwrap().is_some());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
