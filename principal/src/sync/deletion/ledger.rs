@@ -44,6 +44,8 @@ pub(super) struct LedgerState {
     /// The copies of Applications whose destination led to the agent until users changed it. After a restart, only the
     /// copy itself can show this.
     moved: BTreeSet<CopyId>,
+    /// The agents with held deletions that another principal may have ended. The worker looks those up in the record.
+    pub(super) returned: BTreeSet<AgentName>,
     /// The failover term that this control plane had stored when the record was loaded, or `None` without a second site.
     pub(super) term: Option<String>,
     pub(super) crds: Crds,
@@ -141,11 +143,15 @@ impl DeletionLedger {
     }
 
     /// Forgets which originals an agent was sent without finalizers, and the holds that its resync can find again. Another principal
-    /// may have sent it other states since, or it may have another mode. Call it in the agent's first session with this process.
+    /// may have sent it other states since, or it may have another mode. Call it in the agent's first session with this process, and
+    /// in its first since it was at another principal.
     pub(crate) fn forget_agent(&self, agent: &Agent) {
         self.change(|state| {
             state.stripped.retain(|(name, _)| *name != agent.name);
             state.rules.held.forget_undecided(&agent.name, agent.mode);
+            if state.rules.held.of_agent(&agent.name).next().is_some() {
+                state.returned.insert(agent.name.clone());
+            }
         });
     }
 

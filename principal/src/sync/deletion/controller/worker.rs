@@ -127,6 +127,8 @@ impl DeletionController {
         must_write: bool,
         warned: &mut LoggedProblems,
     ) -> Result<bool, kube::Error> {
+        self.forget_ended_holds(warned).await?;
+
         let questions = self.ledger.state.lock().rules.take_questions();
         if !questions.is_empty()
             && let Err(error) = self.answer_questions(&questions, warned).await
@@ -144,6 +146,21 @@ impl DeletionController {
         } else {
             Ok(true)
         }
+    }
+
+    /// Forgets the holds that another principal has ended while it served their agents. If the record cannot be read, the next call
+    /// tries again.
+    async fn forget_ended_holds(&self, warned: &mut LoggedProblems) -> Result<(), kube::Error> {
+        let returned = self.ledger.with(|state| state.returned.clone());
+        if returned.is_empty() {
+            return Ok(());
+        }
+        self.store.exchange_record(warned).await?;
+        self.ledger.with(|state| {
+            state.returned.retain(|agent| !returned.contains(agent));
+            state.rules.forget_ended(&returned);
+        });
+        Ok(())
     }
 
     /// Carries out the deletions that have passed the limit or that a person has confirmed, and announces the newly held copies.

@@ -647,6 +647,16 @@ impl DeletionRules {
         }
     }
 
+    /// Forgets the decided holds of these agents that the record no longer has, because another principal has ended them.
+    pub(crate) fn forget_ended(&mut self, agents: &BTreeSet<AgentName>) {
+        let ended = self.held.matching(|(agent, _), held| {
+            agents.contains(agent) && held.reason.is_decision() && !self.is_held(&held.uid)
+        });
+        for (copy, _) in ended {
+            self.held.remove(&copy);
+        }
+    }
+
     /// Ends the hold on the edits of a fleet map, so that its next edit is counted afresh.
     fn release_edits(&mut self, map: &ResourceKey) {
         let edits = key_removal::id_of_edits(map);

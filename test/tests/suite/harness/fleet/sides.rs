@@ -167,6 +167,11 @@ impl Fleet {
         former
     }
 
+    /// Lets the agents that start from now on connect to the principal at this address.
+    pub(crate) fn choose_principal(&mut self, address: SocketAddr) {
+        self.address = address;
+    }
+
     /// Like `kill -9`.
     pub(crate) fn kill_principal(&mut self) {
         self.principal.take().unwrap().0.kill();

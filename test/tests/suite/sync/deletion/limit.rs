@@ -73,6 +73,44 @@ async fn copy_of_a_new_original_leaves_an_outdated_list() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn agent_brings_only_open_holds_to_another_principal() {
+    let mut fleet = Stage::prepare(Cluster::embedded(), &[]).await;
+    fleet.deletion_limit = Some(0);
+    let mut stage = Stage::start(fleet).await;
+    let originals = stage.originals();
+    for name in ["plain", "background"] {
+        delete_application(&originals, name, Some(CASCADE)).await;
+    }
+    stage.until_listed(&[Reason::TooMany, Reason::TooMany]).await;
+
+    // Both principals hold the deletions.
+    stage.fleet.kill_agent(AGENT);
+    let first_address = stage.fleet.address();
+    let first = stage.fleet.start_next_principal().await;
+    let second_address = stage.fleet.address();
+    let maps = resources(&stage.fleet.control.client(), Kind::GpgKey, Some(&stage.fleet.namespace));
+    let until_recorded = async |before: &DynamicObject| {
+        Fleet::until_is(&maps, KNOWN_ORIGINALS, "a new record", |map| map.data != before.data).await
+    };
+    let record = maps.get(KNOWN_ORIGINALS).await.unwrap();
+    merge(&originals, "plain", json!({"metadata": {"finalizers": null}})).await;
+    originals.create(&PostParams::default(), &application_with("plain", &[])).await.unwrap();
+    let record = until_recorded(&record).await;
+
+    // Only the first one hears that the agent has got the new original, which ends that hold.
+    stage.fleet.choose_principal(first_address);
+    stage.fleet.start_agent(AGENT);
+    until_recorded(&record).await;
+    drop(first);
+
+    assert_eq!(stage.restart_agent(|fleet| fleet.choose_principal(second_address)).await, None);
+    stage.until_followed().await;
+    stage.until_listed(&[Reason::TooMany]).await;
+    assert_eq!(stage.held().await.held[0].name, "background");
+    assert_eq!(stage.controller.deleted_workloads(), [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restored_original_leaves_the_list_without_its_agent() {
     restore_held_original(json!({})).await;
 }

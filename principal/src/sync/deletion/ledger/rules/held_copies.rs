@@ -121,8 +121,8 @@ impl HeldCopies {
         self.is_changed |= self.copies.len() < before;
     }
 
-    /// Forgets the holds of an agent that a restart would lose, too. Its resyncs find those again that still apply. Decided deletions
-    /// stay, unless they only assume that an autonomous agent has the copy.
+    /// Forgets the holds of an agent for which the record has no decision. Its resyncs find those again that still apply. Decided
+    /// deletions stay, unless they only assume that an autonomous agent has the copy.
     pub(crate) fn forget_undecided(&mut self, agent: &AgentName, mode: Mode) {
         let stays =
             |held: &HeldCopy| held.reason.is_decision() && (mode == Mode::Managed || held.leaf.is_some());
