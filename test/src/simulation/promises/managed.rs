@@ -52,8 +52,9 @@ pub(super) fn differences(
         if agent.compares() {
             same("labels", key, labels(original), labels(copy), found);
             same("annotations", key, notes(original), notes(copy), found);
-            // The agent does not revert the removal of a copy's finalizer, and cannot tell a restore from that.
-            if !(is_cluster_restored && finalizers(copy).is_empty()) {
+            // The agent does not revert the removal of an Application's finalizer, and cannot tell a restore from that.
+            let may_have_lost_them = is_cluster_restored && key.kind == Kind::Application;
+            if !(may_have_lost_them && finalizers(copy).is_empty()) {
                 same("finalizers", key, finalizers(original), finalizers(copy), found);
             }
         }

@@ -52,12 +52,12 @@ pub(crate) fn on_shown(world: &World, application: &Object) {
 /// failed, its cluster has been unreachable or stalled for long enough, and its time in the queue is over. The deletion of its
 /// Application fails it, too. In both cases, [`on_start`] allows it to start only if it was under way by then.
 pub(crate) fn on_removed(world: &World, ledger: &mut Ledger, application: &Object, id: &str) {
-    if !State::of(application).is_some_and(|state| state.id == id && state.phase == "Error") {
+    let Some(state) = State::of(application).filter(|state| state.id == id && state.phase == "Error") else {
         return;
-    }
+    };
     let mut operations = world.operations.lock();
     let Some(operation) = operations.get_mut(id) else { return };
-    if application.is_deleting() {
+    if application.is_deleting() && state.message.contains("is being deleted") {
         operation.failed = Some(Instant::now());
         world
             .journal
