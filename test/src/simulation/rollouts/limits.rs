@@ -37,6 +37,8 @@ struct Facts {
     at: Option<At>,
     /// The commit to which the entry pins the cluster.
     given: Option<u32>,
+    /// Whether the cluster has deployed that commit by itself, while it followed the branch, and was then pinned to it.
+    is_ahead: bool,
     /// The commit at which the status is Synced and Healthy.
     healthy_at: Option<u32>,
 }
@@ -56,7 +58,7 @@ enum Condition {
     Unhealthy,
     /// The cluster could have the commit, but has an older one.
     Behind,
-    /// The cluster is offline, is a scout, or has a newer commit.
+    /// The cluster is offline, is a scout, or has a commit that is newer, or may be so for all that the planner knows.
     Unasked,
 }
 
@@ -64,6 +66,7 @@ enum Condition {
 pub(super) async fn take_samples(scene: Arc<Scene>) -> anyhow::Result<()> {
     let began = Instant::now();
     let mut clusters = [Facts::default(); AGENTS.len()];
+    let mut noted = clusters;
     let mut seen = None;
     loop {
         let state = scene.world.control.slot.state();
@@ -74,6 +77,11 @@ pub(super) async fn take_samples(scene: Arc<Scene>) -> anyhow::Result<()> {
         let sessions = principal.map(|principal| principal.sessions()).unwrap_or_default();
         for (facts, (agent, _)) in clusters.iter_mut().zip(AGENTS) {
             facts.is_connected = sessions.iter().any(|(name, ..)| name.as_str() == agent);
+        }
+        for ((facts, noted), (agent, _)) in clusters.iter().zip(&mut noted).zip(AGENTS) {
+            if std::mem::replace(noted, *facts) != *facts {
+                scene.world.journal.note("checker", format_args!("{agent} has {facts:?}"));
+            }
         }
         add(&mut scene.history.lock().samples, Sample { time: began.elapsed(), clusters });
         sleep(CHECK_INTERVAL).await;
@@ -96,6 +104,7 @@ async fn read_stored(scene: &Scene) -> anyhow::Result<[Facts; AGENTS.len()]> {
             let entry = Entry::deserialize(&record.data["spec"]["applications"][format!("{agent}/{NAME}")])?;
             facts.at = Some(entry.at);
             facts.given = rollouts::pin(&json!(entry.pinned()));
+            facts.is_ahead = entry.is_trial_reported;
         }
         let application = applications.iter().find(|it| it.namespace() == agent);
         let status = application.and_then(|application| application.parse_status(&[]));
@@ -168,7 +177,8 @@ fn condition(samples: &[Sample], now: &Sample, cluster: usize, commit: u32) -> C
         return Condition::Healthy;
     }
     // The same plan can make the cluster a scout, or give it a newer commit, with a later write.
-    let is_asked = |it: Facts| it.is_connected && it.at == Some(At::Pinned) && it.given <= Some(commit);
+    let is_asked =
+        |it: Facts| it.is_connected && it.at == Some(At::Pinned) && !it.is_ahead && it.given <= Some(commit);
     if !until(now.time + LAG).all(is_asked) {
         return Condition::Unasked;
     }
@@ -179,13 +189,19 @@ fn condition(samples: &[Sample], now: &Sample, cluster: usize, commit: u32) -> C
 mod tests {
     use super::*;
 
-    /// Reads a letter for each cluster. It has commit 1 and is healthy (`H`) or not (`U`), or it has commit 0 and is online (`o`)
-    /// or offline (`-`).
+    /// Reads a letter for each cluster. It has commit 1 and is healthy (`H`) or not (`U`), or it has commit 0 and is online (`o`),
+    /// offline (`-`), or was ahead of its pin (`a`).
     fn sample(seconds: u64, letters: &str) -> Sample {
         let facts = |letter: u8| {
             let given = Some(u32::from(letter.is_ascii_uppercase()));
             let healthy_at = if letter == b'U' { None } else { given };
-            Facts { is_connected: letter != b'-', at: Some(At::Pinned), given, healthy_at }
+            Facts {
+                is_connected: letter != b'-',
+                at: Some(At::Pinned),
+                given,
+                is_ahead: letter == b'a',
+                healthy_at,
+            }
         };
         let clusters = std::array::from_fn(|index| facts(letters.as_bytes()[index]));
         Sample { time: Duration::from_secs(seconds), clusters }
@@ -198,6 +214,8 @@ mod tests {
             ("HHooo", "HHUoo", None),
             ("HHHHo", "HHHHU", None),
             ("HH--o", "HH--U", None),
+            ("Haooo", "HaUoo", None),
+            ("Hoooo", "HoUoo", Some("wave 0 has 1 of 2")),
             ("HUooo", "HUUoo", Some("wave 0 has 1 of 2")),
             ("HHHoo", "HHHoU", Some("wave 1 has 1 of 2")),
             ("HHooH", "HHUUH", Some("maxParallel is 1")),
