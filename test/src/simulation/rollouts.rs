@@ -42,6 +42,8 @@ const AGENTS: [(&str, usize); 5] =
     [("edge-0", 0), ("edge-1", 0), ("edge-2", 1), ("edge-3", 1), ("edge-4", 2)];
 /// Interval at which each spec on a cluster is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Argo CD compares each Application this often by default, and writes the time of that into its status.
+const POLL_INTERVAL: Duration = Duration::from_mins(3);
 
 struct Scene {
     world: Arc<World>,
@@ -263,11 +265,14 @@ impl Scene {
         let (api, mut rng) =
             (site.api(Kind::Application, NAMESPACE), world.plan.rng(&format!("controller {index}")));
         let (mut seen, mut due) = (None, None);
+        let mut reported_at = Instant::now();
         loop {
             sleep(CHECK_INTERVAL).await;
+            // Only a new status makes up for one that a restore has lost, if the agent has no resync. The others must do without.
+            let is_polling = !world.plan.agents[index].compares() && reported_at.elapsed() >= POLL_INTERVAL;
             let state = Some((site.slot.state(), self.causes_of_status(index)));
             let is_due = due.take_if(|due| *due <= Instant::now()).is_some();
-            if std::mem::replace(&mut seen, state) == state && !is_due {
+            if std::mem::replace(&mut seen, state) == state && !is_due && !is_polling {
                 continue;
             }
             let Some(mut copy) = api.get_opt(NAME).await? else { continue };
@@ -284,7 +289,9 @@ impl Scene {
             let parts = |it: &serde_json::Value| [it["sync"].clone(), it["health"].clone()];
             let annotations = copy.metadata.annotations.as_mut();
             let is_refresh = annotations.and_then(|all| all.remove(annotation::REFRESH)).is_some();
-            if is_refresh || copy.parse_status(&[]).is_none_or(|old| parts(&old) != parts(&status)) {
+            let is_changed = copy.parse_status(&[]).is_none_or(|old| parts(&old) != parts(&status));
+            if is_refresh || is_polling || is_changed {
+                reported_at = Instant::now();
                 copy.set_field("status", Some(status));
                 match api.replace(NAME, &PostParams::default(), &copy).await {
                     // The change that came between makes it look again.
