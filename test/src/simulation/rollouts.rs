@@ -218,15 +218,31 @@ impl Scene {
             self.create_application(agent).await?;
         }
         self.rollouts().create(&PostParams::default(), &self.rollout).await?;
+        if self.holds_all_in_time().await? {
+            return Ok(());
+        }
+        // A start needs several good answers in a row, so nothing is promised while the API servers fail.
+        self.world.journal.note("world", format_args!("faults of API servers stop early"));
+        for (_, site) in self.world.places() {
+            site.trouble.end();
+        }
+        ensure!(self.holds_all_in_time().await?, "the rollout never holds all clusters");
+        Ok(())
+    }
+
+    /// Waits until each cluster's Application has the rollout's mark. Returns false after [`AGREEMENT_TIMEOUT`].
+    async fn holds_all_in_time(&self) -> anyhow::Result<bool> {
         let deadline = Instant::now() + AGREEMENT_TIMEOUT;
         for cluster in &self.world.clusters {
             let api = cluster.api(Kind::Application, NAMESPACE);
             while api.get_opt(NAME).await?.as_ref().and_then(RolloutMark::of).is_none() {
-                ensure!(Instant::now() < deadline, "the rollout never holds all clusters");
+                if Instant::now() >= deadline {
+                    return Ok(false);
+                }
                 sleep(Duration::from_secs(1)).await;
             }
         }
-        Ok(())
+        Ok(true)
     }
 
     fn push(&self, bad_from_wave: Option<usize>) -> u32 {
