@@ -124,7 +124,7 @@ impl Renderer for SyncTopic {
         if let Key::Resource(key) = &acked.key {
             self.on_resource_acked(key, item, lag, refused);
         }
-        self.sync.ledger.reconsider();
+        self.sync.ledger.heard_from(&self.agent.name);
     }
 
     /// Records a Kubernetes Event on an original that cannot be sent to its agent.

@@ -137,9 +137,13 @@ impl DeletionLedger {
         self.change(|state| state.rules.end_refusals(agent, &claims.copies, are_own, is_connected));
     }
 
-    /// Queues the deferred questions again. Call it when an agent has acknowledged something, which may settle them.
-    pub(crate) fn reconsider(&self) {
-        self.change(|state| state.rules.reconsider());
+    /// Call it when an agent has acknowledged something. That may settle the deferred questions, which are queued again. It also
+    /// shows that this principal is the one that knows the agent's holds.
+    pub(crate) fn heard_from(&self, agent: &AgentName) {
+        self.change(|state| {
+            state.rules.reconsider();
+            state.rules.held.correct_list_for(agent);
+        });
     }
 
     /// Forgets which originals an agent was sent without finalizers, and the holds that its resync can find again. Another principal

@@ -99,8 +99,10 @@ impl DeletionController {
     /// Takes the confirmations from the ConfigMap of held deletions. If its list is missing, that is written again.
     fn take_confirmations(&self, map: &ConfigMap) {
         let lacks_listing = map.data.as_ref().is_none_or(|data| !data.contains_key(LISTING));
+        let listing = read_listing(map);
         self.ledger.with(|state| {
-            state.rules.set_confirmed(&read_confirmed(map), &read_listing(map).held);
+            state.rules.set_confirmed(&read_confirmed(map), &listing.held);
+            state.rules.held.compare_with(&listing);
             state.rules.held.is_changed |= lacks_listing;
         });
     }

@@ -1,6 +1,6 @@
 //! Copies that are not deleted although their owner has no original for them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use tiphys_admin::held_deletion::{HeldDeletion, Listing, MAX_LISTED, Reason};
@@ -54,6 +54,8 @@ pub(crate) struct HeldCopies {
     copies: BTreeMap<CopyId, HeldCopy>,
     /// Whether the list in the ConfigMap is outdated.
     pub(crate) is_changed: bool,
+    /// The agents about which the list in the ConfigMap has differed from `copies`, when it was last seen.
+    listed_otherwise: BTreeSet<AgentName>,
     /// The copies that were added, or got another reason, since the worker last took these entries to log them.
     pub(crate) news: Vec<(CopyId, Reason)>,
 }
@@ -211,6 +213,27 @@ impl HeldCopies {
         let total = all.len();
         all.truncate(MAX_LISTED);
         (Listing { total, held: all }, counts)
+    }
+
+    /// Notes the agents for which the `stored` list has other copies than this principal holds.
+    pub(crate) fn compare_with(&mut self, stored: &Listing) {
+        let id = |held: &HeldDeletion| {
+            (held.agent.clone(), ResourceKey::new(held.kind, &*held.namespace, &*held.name))
+        };
+        let listed: BTreeSet<CopyId> = stored.held.iter().map(id).collect();
+        let is_whole = stored.held.len() == stored.total;
+
+        let surplus = listed.iter().filter(|copy| !self.copies.contains_key(*copy));
+        let missing = self.copies.keys().filter(|copy| is_whole && !listed.contains(*copy));
+        self.listed_otherwise = surplus.chain(missing).map(|(agent, _)| agent.clone()).collect();
+    }
+
+    /// Has the list written again if it is wrong about an agent that this principal has just heard from.
+    ///
+    /// Another principal can write such a list before it learns that the agent has left. An open session is no proof of being
+    /// right: both may have one, and would then correct each other without a break.
+    pub(crate) fn correct_list_for(&mut self, agent: &AgentName) {
+        self.is_changed |= self.listed_otherwise.remove(agent);
     }
 
     /// Returns the entries for the copies in memory, except those of agents that another principal serves.

@@ -55,6 +55,31 @@ fn copy_held_again_keeps_its_past_for_the_same_original() {
 }
 
 #[test]
+fn wrong_list_is_corrected_once_for_the_agent_that_is_heard() {
+    let list_of = |held: HeldCopies| held.listing(Listing::default(), |_| MANAGED, |_| true).0;
+    let mut with_surplus = one_held("edge", 1, TooMany, None);
+    with_surplus.add(deletion("edge", 2).copy, uid(2), None, Ignored, second(0));
+    let cases = [
+        ("right", list_of(one_held("edge", 1, TooMany, None)), "edge", false),
+        ("one too many", list_of(with_surplus), "edge", true),
+        ("one is missing", Listing::default(), "edge", true),
+        ("cut short", Listing { total: 1, held: Vec::new() }, "edge", false),
+        ("another agent is heard", Listing::default(), "east", false),
+    ];
+    for (case, stored, heard, is_corrected) in cases {
+        let heard = AgentName::new(heard).unwrap();
+        let mut held = one_held("edge", 1, TooMany, None);
+        held.compare_with(&stored);
+        assert!(!held.is_changed, "{case}");
+
+        held.correct_list_for(&heard);
+        assert_eq!(std::mem::take(&mut held.is_changed), is_corrected, "{case}");
+        held.correct_list_for(&heard);
+        assert!(!held.is_changed, "{case}");
+    }
+}
+
+#[test]
 fn copies_of_an_agent_leave_out_those_of_others() {
     let mut held = one_held("east", 1, TooMany, None);
     for (agent, original) in [("edge", 2), ("edge", 3), ("edge-2", 4)] {
