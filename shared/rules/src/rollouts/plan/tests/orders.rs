@@ -7,6 +7,7 @@ use proptest::test_runner::RngSeed;
 use super::agent::Database;
 use super::*;
 use crate::rollouts::command;
+use crate::rollouts::record::At;
 
 const SIZES: [usize; 3] = [2, 2, 1];
 const SITES: usize = 5;
@@ -222,7 +223,8 @@ fn check_limits(rolls_back: bool, events: Vec<Event>) -> Result<(), TestCaseErro
                     continue;
                 }
                 let having = (0..fleet.sites.len())
-                    .filter(|it| given(fleet, *it) == commit)
+                    // The same plan can make a cluster a scout, whose status then says nothing about its pin.
+                    .filter(|it| given(fleet, *it) == commit && fleet.entry(*it).unwrap().at == At::Pinned)
                     .map(|it| &fleet.sites[it]);
                 let online = having.filter(|it| {
                     it.agent.is_connected
@@ -291,6 +293,14 @@ fn cluster_may_keep_a_change_that_it_got_before_an_outage() {
         events.extend([Event::Run(ENOUGH), Event::Connect(5, true), Event::Run(5)]);
         assert_eq!(check_limits(false, events).map_err(|it| it.to_string()), Ok(()), "{seconds}");
     }
+}
+
+#[test]
+fn latecomer_does_not_wait_for_a_scout_that_looks_for_a_fix() {
+    let mut events = vec![Event::Connect(3, false), Event::Push(None), Event::Run(24)];
+    events.extend([Event::Health(0, Some("Degraded")), Event::Push(None), Event::Run(17)]);
+    events.extend([Event::Connect(3, true), Event::Run(7)]);
+    assert_eq!(check_limits(true, events).map_err(|it| it.to_string()), Ok(()));
 }
 
 #[test]
