@@ -196,8 +196,7 @@ impl HeldCopies {
                 Place::Unknown => {
                     // An agent that was refused may never connect, and is listed again if it does.
                     let is_refusal = matches!(held.reason, Reason::OtherAgent | Reason::OtherMode);
-                    let key = ResourceKey::new(held.kind, &*held.namespace, &*held.name);
-                    !is_refusal && !self.copies.contains_key(&(held.agent.clone(), key)) && is_open(&held)
+                    !is_refusal && !self.copies.contains_key(&id_of(&held)) && is_open(&held)
                 }
             };
             if stays {
@@ -217,10 +216,7 @@ impl HeldCopies {
 
     /// Notes the agents for which the `stored` list has other copies than this principal holds.
     pub(crate) fn compare_with(&mut self, stored: &Listing) {
-        let id = |held: &HeldDeletion| {
-            (held.agent.clone(), ResourceKey::new(held.kind, &*held.namespace, &*held.name))
-        };
-        let listed: BTreeSet<CopyId> = stored.held.iter().map(id).collect();
+        let listed: BTreeSet<CopyId> = stored.held.iter().map(id_of).collect();
         let is_whole = stored.held.len() == stored.total;
 
         let surplus = listed.iter().filter(|copy| !self.copies.contains_key(*copy));
@@ -252,4 +248,9 @@ impl HeldCopies {
         })
         .collect()
     }
+}
+
+/// Returns the copy that an entry of the list is about.
+fn id_of(held: &HeldDeletion) -> CopyId {
+    (held.agent.clone(), ResourceKey::new(held.kind, &*held.namespace, &*held.name))
 }
