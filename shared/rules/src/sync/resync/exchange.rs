@@ -95,7 +95,9 @@ pub enum Coverage {
 impl Coverage {
     /// Takes note of a report, and of the nodes that the owner queries in return.
     pub fn record(&mut self, report: &Report, queried: &[Prefix]) {
-        if report.is_request() {
+        // An answer looks like a request if its only copy has no digest, as one that the cluster has rejected.
+        let is_awaited = |node: &Node| matches!(&*self, Self::Awaits(awaited) if awaited.contains(&node.at));
+        if report.is_request() && !report.nodes.iter().any(is_awaited) {
             return;
         }
         let mut awaited = match self {
@@ -310,6 +312,20 @@ mod tests {
             }
             assert!(matches!(coverage, Coverage::Complete));
         }
+    }
+
+    #[test]
+    fn answer_that_looks_like_a_request_completes_the_coverage() {
+        let held = Tree::from_iter([Leaf { digest: Digest::default(), ..leaf(1, 0) }]);
+        let mut coverage = Coverage::default();
+        let first = summary(Scope::Spec, &held);
+        let nodes = compare(&tree(&Set::new()), &first).nodes_to_query;
+        coverage.record(&first, &nodes);
+
+        let answers = answer(&held, &Query { scope: Scope::Spec, nodes });
+        assert!(matches!(answers.as_slice(), [only] if only.is_request()));
+        coverage.record(&answers[0], &[]);
+        assert!(matches!(coverage, Coverage::Complete));
     }
 
     #[test]
