@@ -129,8 +129,6 @@ impl DeletionController {
         must_write: bool,
         warned: &mut LoggedProblems,
     ) -> Result<bool, kube::Error> {
-        self.forget_ended_holds(warned).await?;
-
         let questions = self.ledger.state.lock().rules.take_questions();
         if !questions.is_empty()
             && let Err(error) = self.answer_questions(&questions, warned).await
@@ -138,6 +136,8 @@ impl DeletionController {
             self.ledger.with(|state| state.rules.ask_again(questions));
             return Err(error);
         }
+        // This needs the record, which many questions do not, so its failure must not keep them waiting.
+        self.forget_ended_holds(warned).await?;
 
         // A copy may just have been held because of a former name of its cluster. That name has to be stored at once:
         // without it, the next principal would delete the copy.

@@ -648,9 +648,13 @@ impl DeletionRules {
     }
 
     /// Forgets the decided holds of these agents that the record no longer has, because another principal has ended them.
+    ///
+    /// A copy that its agent has reported stays held. The record may have lost its hold with another cluster's copy, and a resync
+    /// shows whether this one is gone.
     pub(crate) fn forget_ended(&mut self, agents: &BTreeSet<AgentName>) {
         let ended = self.held.matching(|(agent, _), held| {
-            agents.contains(agent) && held.reason.is_decision() && !self.is_held(&held.uid)
+            let is_ended = held.reason.is_decision() && !self.is_held(&held.uid);
+            agents.contains(agent) && is_ended && held.leaf.is_none()
         });
         for (copy, _) in ended {
             self.held.remove(&copy);

@@ -80,6 +80,26 @@ fn wrong_list_is_corrected_once_for_the_agent_that_is_heard() {
 }
 
 #[test]
+fn returning_agent_loses_only_assumed_holds_that_the_record_lacks() {
+    let cases = [
+        ("edge", TooMany, None, false, true),
+        ("edge", TooMany, None, true, false),
+        ("edge", TooMany, reported(), false, false),
+        ("edge", Ignored, None, false, false),
+        ("other", TooMany, None, false, false),
+    ];
+    for (row, (agent, reason, report, is_recorded, is_forgotten)) in cases.into_iter().enumerate() {
+        let mut rules = rules(Some(0));
+        rules.held = one_held(agent, 1, reason, report);
+        if is_recorded {
+            rules.hold(&uid(1), reason);
+        }
+        rules.forget_ended(&BTreeSet::from([edge()]));
+        assert_eq!(rules.held.is_empty(), is_forgotten, "row {row}");
+    }
+}
+
+#[test]
 fn copies_of_an_agent_leave_out_those_of_others() {
     let mut held = one_held("east", 1, TooMany, None);
     for (agent, original) in [("edge", 2), ("edge", 3), ("edge-2", 4)] {
