@@ -177,8 +177,8 @@ fn condition(samples: &[Sample], now: &Sample, cluster: usize, commit: u32) -> C
         return Condition::Healthy;
     }
     // The same plan can make the cluster a scout, or give it a newer commit, with a later write.
-    let is_asked =
-        |it: Facts| it.is_connected && it.at == Some(At::Pinned) && !it.is_ahead && it.given <= Some(commit);
+    let may_have_newer = |it: Facts| it.given > Some(commit) || (it.is_ahead && it.given != Some(commit));
+    let is_asked = |it: Facts| it.is_connected && it.at == Some(At::Pinned) && !may_have_newer(it);
     if !until(now.time + LAG).all(is_asked) {
         return Condition::Unasked;
     }
