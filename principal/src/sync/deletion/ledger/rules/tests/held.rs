@@ -80,7 +80,7 @@ fn wrong_list_is_corrected_once_for_the_agent_that_is_heard() {
 }
 
 #[test]
-fn returning_agent_loses_only_assumed_holds_that_the_record_lacks() {
+fn returning_agent_loses_assumed_holds_that_the_record_lacks() {
     let cases = [
         ("edge", TooMany, None, false, true),
         ("edge", TooMany, None, true, false),
