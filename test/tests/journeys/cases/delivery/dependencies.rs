@@ -24,7 +24,7 @@ use crate::cases::sync::links::set_power;
 use crate::cases::{
     CALM, automated, config_map, has_condition, has_ended, hook, is_synced_to, phase, rounds, text,
 };
-use crate::journey::{CASCADE, Journey, wait_within};
+use crate::journey::{CASCADE, Journey, wait, wait_within};
 use crate::place::{self, EDGE, Place};
 use crate::view;
 
@@ -275,8 +275,9 @@ async fn install_operator(on: &Journey<'_>, group: &str, is_ordered: bool) -> an
 
     let mut applications = Vec::new();
     for part in &parts {
-        on.until(&name(on, part), "the first sync", has_ended).await?;
-        applications.push(view::application(place, &name(on, part)).await?);
+        // A second look could find a self-heal under way, which Argo CD starts if its cache lacks the new resource.
+        let look = async || view::application(place, &name(on, part)).await;
+        applications.push(wait("the first sync", look, has_ended).await?);
     }
     Ok(applications)
 }
